@@ -1,4 +1,4 @@
-"""Measures what reclaim costs while locks are held, and in failovers, restarts, reshardings and orderly stops.
+"""Measures what reclaim costs while locks are held, and in failovers, restarts, reshardings, orderly stops and crashes.
 
 With --docs the tables go to docs/contributing/benchmarks/README.md.
 """
@@ -16,6 +16,7 @@ from reclaim_figures import (
     recovery,
     report,
     resharding,
+    takeover,
 )
 from side_by_side import machine, servers
 from side_by_side.options import parse_with_binary
@@ -50,19 +51,25 @@ def measure_stop(binary: Path, options: argparse.Namespace) -> str:
     return report.stop_tables(count, orderly_stop.measure(binary, count, False), orderly_stop.measure(binary, count, True))
 
 
-PARTS = {"reclaim": measure_reclaim, "resharding": measure_resharding, "messages": measure_messages, "stop": measure_stop}
+def measure_takeover(binary: Path, options: argparse.Namespace) -> str:
+    few, many = ((count, takeover.measure(binary, count, options.keys)) for count in (options.few, options.many))
+    return report.takeover_tables(options.keys, few, many)
+
+
+PARTS = {"reclaim": measure_reclaim, "resharding": measure_resharding, "messages": measure_messages, "stop": measure_stop, "takeover": measure_takeover}
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="bench/run reclaim", description=__doc__.split("\n")[0])
     parser.add_argument("--only", choices=PARTS, nargs="+", default=list(PARTS), help="the parts to measure (default all)")
-    parser.add_argument("--few", type=int, default=10_000, help="held locks for the delay of grants (default 10,000)")
-    parser.add_argument("--many", type=int, default=1_000_000, help="held locks for the other figures of the part `reclaim` (default 1,000,000)")
+    parser.add_argument("--few", type=int, default=10_000, help="held locks for the delay of grants, and a small takeover (default 10,000)")
+    parser.add_argument("--many", type=int, default=1_000_000, help="held locks for the other figures of the parts `reclaim` and `takeover` (default 1,000,000)")
     parser.add_argument("--rounds", type=int, default=3, help="restarts for the delay of grants (default 3)")
     parser.add_argument("--failovers", type=int, default=2, help="planned failovers of each kind (default 2)")
     parser.add_argument("--moves", type=int, default=48, help="slot moves of each kind in a resharding (default 48)")
     parser.add_argument("--nodes", type=int, nargs="+", default=[2, 12, 48], help="nodes whose messages are counted (default 2 12 48)")
     parser.add_argument("--stop-locks", type=int, default=200_000, help="held locks of the node that stops (default 200,000)")
+    parser.add_argument("--keys", type=int, default=10_000_000, help="keys in Redis at a takeover, locks included (default 10,000,000)")
     parser.add_argument("--docs", action="store_true", help="write the tables into the docs")
     options = parse_with_binary(parser)
     if min(options.few, options.many, options.rounds, options.failovers, options.moves, options.stop_locks) < 1:

@@ -12,6 +12,7 @@ from .orderly_stop import Stop
 from .planned_failover import Pauses
 from .recovery import Recovery
 from .resharding import Method, Resharding
+from .takeover import Takeover
 
 
 @dataclass(frozen=True)
@@ -75,6 +76,22 @@ def stop_tables(count: int, usual: Stop, after_recovery: Stop) -> str:
         table(f"The orderly stop of a node with {count:,} locks", ("", "no recovery before", "just after a recovery"), [
             ("seconds", *(f"{one.duration_s:.2f}" for one in stops)),
             ("locks unprotected afterwards", *(f"{one.unprotected:,}" for one in stops)),
+        ]),
+    ])
+
+
+def takeover_tables(key_count: int, few: tuple[int, Takeover], many: tuple[int, Takeover]) -> str:
+    """Each pair has the number of locks first."""
+    runs = (few, many)
+    return "\n\n".join([
+        _targets_table([
+            *((f"seconds until a crashed node's {count:,} locks are protected", target, one.duration_s) for (count, one), target in ((few, 10), (many, 20))),
+            ("locks that are unprotected after a takeover", 0, sum(one.unprotected for _, one in runs)),
+        ]),
+        table(f"The crash of a node, among {key_count:,} keys", ("", *(f"{count:,} locks" for count, _ in runs)), [
+            ("seconds until its locks are protected", *(f"{one.duration_s:.1f}" for _, one in runs)),
+            ("locks unprotected afterwards", *(f"{one.unprotected:,}" for _, one in runs)),
+            ("Redis' memory for a stored name, bytes", *(f"{one.name_bytes_per_lock:.0f}" for _, one in runs)),
         ]),
     ])
 

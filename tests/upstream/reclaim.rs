@@ -35,6 +35,7 @@ mod stalled_master;
 mod stalled_moves;
 mod stop_in_outage;
 mod successive_holders;
+mod takeover;
 mod topologies;
 mod undelivered_grants;
 mod under_load;

@@ -1,6 +1,6 @@
 //! The state that the parts of reclaim share, and what they report to statistics, metrics and health.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -33,6 +33,7 @@ pub const SLOT_ROUNDS_FORMAT: u64 = 5;
 const SCREENING_MS: u64 = 60_000;
 /// Further requests to read all locks are served, but not answered.
 const WAITING_CHECKS_MAX: usize = 1024;
+const TAKEN_OVER_NODES_MAX: usize = 256;
 
 /// A snapshot of this node's reclaim state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -96,8 +97,10 @@ pub struct ReclaimState {
     /// What to do once all locks have been read again.
     waiting_checks: Mutex<Vec<OnChecked>>,
     pub full_check_requested: Notify,
-    /// This node has taken over locks of one that has stopped.
+    /// This node has taken over locks of another.
     has_inherited_leases: AtomicBool,
+    /// See [`Self::has_taken_over`]. The latest come first.
+    taken_over_nodes: Mutex<VecDeque<String>>,
     /// Outside a cluster, the last epoch that this node has opened.
     last_epoch: Mutex<Option<OpenedEpoch>>,
     /// The first epoch that this node has opened, by the slot of its roster.
@@ -127,6 +130,7 @@ impl ReclaimState {
             waiting_checks: Mutex::default(),
             full_check_requested: Notify::new(),
             has_inherited_leases: AtomicBool::new(false),
+            taken_over_nodes: Mutex::default(),
             last_epoch: Mutex::default(),
             first_epochs: Mutex::default(),
             leases_of_lost_nodes: Mutex::default(),
@@ -315,6 +319,19 @@ impl ReclaimState {
 
     pub fn has_inherited_leases(&self) -> bool {
         self.has_inherited_leases.load(Ordering::Relaxed)
+    }
+
+    pub fn mark_taken_over(&self, node: &str) {
+        let mut nodes = self.taken_over_nodes.lock();
+        nodes.retain(|known| known != node);
+        nodes.truncate(TAKEN_OVER_NODES_MAX - 1);
+        nodes.push_front(node.to_owned());
+    }
+
+    /// Whether the run with this name in rosters has stopped in an orderly way, and this node has entered all its leases, on all masters.
+    /// That is never so for a node that has crashed, whose youngest leases have no name.
+    pub fn has_taken_over(&self, node: &str) -> bool {
+        self.taken_over_nodes.lock().iter().any(|known| known == node)
     }
 
     pub fn last_epoch(&self) -> Option<OpenedEpoch> {

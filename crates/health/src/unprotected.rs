@@ -92,8 +92,8 @@ impl UnprotectedLocks {
         }
         if self.of_lost_nodes > 0 {
             let message = format!(
-                "up to {} unprotected against a failover, because a node ended without passing its leases on; a lock \
-                 is protected again from its next extension",
+                "up to {} unprotected against a failover, because no node has taken them over from one that ended; \
+                 that takes some seconds, and a lock without a stored name is protected again from its next extension",
                 count_of_locks(self.of_lost_nodes)
             );
             reasons.push(HealthReason { code: "unprotected_lost_node", penalty: LOST_NODE_PENALTY, message });

@@ -51,10 +51,10 @@ pub fn slot_roster_keys(steady_slot: Slot) -> [Vec<u8>; 2] {
     [SLOT_ROSTER_KEY, SLOT_NOTES_KEY].map(|name| [name, b":{", steady_slot.hash_tag().as_bytes(), b"}"].concat())
 }
 
-/// Returns the name of one chunk of the leases that `node` has stored when it stopped. In a cluster it is in the roster's slot.
-pub(crate) fn stored_leases_key(first_slot: Option<Slot>, node: &str, chunk: usize) -> Vec<u8> {
+/// Returns the name of one `part` of the list in which `node` names its leases. In a cluster it is in the roster's slot.
+pub(crate) fn stored_names_key(first_slot: Option<Slot>, node: &str, part: &str) -> Vec<u8> {
     let tag = first_slot.map(|slot| format!("{{{}}}:", slot.hash_tag())).unwrap_or_default();
-    format!("lockgate:leases:{tag}{node}:{chunk}").into_bytes()
+    format!("lockgate:leases:{tag}{node}:{part}").into_bytes()
 }
 
 const TEST_LOCK_PREFIX: &str = "lockgate:test:";

@@ -14,7 +14,7 @@ use lockgate_core::domain::Db;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::reclaim::strict::StrictState;
 use lockgate_core::reclaim::{
-    KeyState, KnownLock, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED,
+    KeyState, KnownLock, LeaseTotals, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED,
 };
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::epoch::{EpochGate, WriteEpoch};
@@ -287,6 +287,10 @@ impl LeaseRegistry {
                 has_forgotten_ends: all.has_forgotten_ends || one.has_forgotten_ends,
             }
         })
+    }
+
+    pub fn lease_totals(&self) -> LeaseTotals {
+        self.ledgers.iter().map(|ledger| ledger.lock().lease_totals()).fold(LeaseTotals::default(), LeaseTotals::plus)
     }
 
     pub fn is_empty(&self) -> bool {

@@ -2,6 +2,7 @@
 
 use super::client::{Client, LONG_MS, key};
 use super::deployment::{Deployment, LONG_GRACE};
+use super::takeover::await_names;
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually};
 
@@ -70,7 +71,6 @@ fn locks_stay_protected_after_the_only_node_was_restarted() {
             deployment.restart_node(0);
             deployment.nodes[0].await_log(TOOK_OVER);
         }
-        assert_eq!(deployment.upstream.master().side_wire().run("KEYS lockgate:leases*"), Reply::Array(Vec::new()));
         deployment.upstream.fail(Failure::EmptyRestart);
         let mut client = deployment.client(0);
         client.assert_held("native", "ann");
@@ -88,10 +88,7 @@ fn locks_stay_protected_after_all_nodes_were_stopped_together() {
     deployment.nodes.iter().for_each(|node| node.terminate());
     deployment.nodes.iter_mut().for_each(|node| assert!(node.exit().success()));
     deployment.restart_node(0);
-    let mut master = deployment.upstream.master().side_wire();
-    eventually("the stored leases are taken over", || {
-        master.run("KEYS lockgate:leases*").items().is_empty().then_some(())
-    });
+    await_names(&deployment, 0, 2);
     deployment.upstream.fail(Failure::EmptyRestart);
     deployment.client(0).assert_held("of-a", "ann");
     deployment.client(0).in_db(3).assert_held("of-b", "bob");
@@ -104,7 +101,7 @@ fn a_key_that_changed_while_no_node_ran_is_not_taken_over() {
     deployment.stop_node(0);
     let mut master = deployment.upstream.master().side_wire();
     let list = master.run("KEYS lockgate:leases*").items()[0].text();
-    assert!((1..=LONG_MS as i64 + 1000).contains(&master.run(&format!("PTTL {list}")).int()));
+    assert!((LONG_MS as i64..2 * LONG_MS as i64).contains(&master.run(&format!("PTTL {list}")).int()));
     master.run(&format!("DEL {}", key("released")));
     master.run(&format!("SET {} data KEEPTTL", key("overwritten")));
     deployment.restart_node(0);
@@ -121,15 +118,14 @@ fn a_peer_counts_the_leases_that_were_neither_passed_on_nor_stored() {
     let config = "nodes = { heartbeat = '200ms', timeout = '1s' }";
     let [mut stopping, peer] = [(); 2].map(|()| Lockgate::for_server_with(&server, config));
     stopping.await_log("discovered another node");
-    ["one", "two"].iter().for_each(|name| _ = Client::new(&stopping).acquire(name, "ann"));
     let mut admin = server.side_wire();
+    // The master refuses the names.
+    assert_eq!(admin.call(&["ACL", "SETUSER", "default", "-set", "(+set ~lock:* ~lockgate:fence)"]), b"+OK\r\n");
+    ["one", "two"].iter().for_each(|name| _ = Client::new(&stopping).acquire(name, "ann"));
     eventually("the master has the number of leases", || {
         let roster = admin.run("HVALS lockgate:nodes");
         roster.items().iter().any(|value| value.text().contains(" 0 2 ")).then_some(())
     });
-    // Messages to one node are refused, but the goodbye is not. The full master has no room for the names.
-    assert_eq!(admin.call(&["ACL", "SETUSER", "default", "-publish", "(+publish &lockgate:nodes)"]), b"+OK\r\n");
-    admin.run("CONFIG SET maxmemory 1");
     stopping.terminate();
     assert!(stopping.exit().success());
     assert!(stopping.output().contains("could not store all leases"));
@@ -144,7 +140,7 @@ fn a_peer_counts_the_leases_that_were_neither_passed_on_nor_stored() {
     assert_eq!(unprotected_locks(), 2, "the master has the number");
 }
 
-/// In a cluster each lease is checked by a command of its own, on the link that also carries the hand-over.
+/// In a cluster each lease is checked by a command of its own, on the link that also carries the request to take over.
 #[test]
 fn a_node_checks_no_leases_while_it_passes_them_on() {
     let config = format!("{LONG_GRACE}nodes.timeout = '1m'");
@@ -159,13 +155,13 @@ fn a_node_checks_no_leases_while_it_passes_them_on() {
     while !is_check(&monitor.reply().text()) {}
     deployment.pause(1);
     deployment.nodes[0].terminate();
-    let mut await_records = || while !messages.reply().items()[2].text().contains("\r\nrecords\r\n") {};
-    await_records();
+    let mut await_request = || while !messages.reply().items()[2].text().contains("\r\ntake_over\r\n") {};
+    await_request();
 
     // Redis reports this change, which makes a check due at once. The node then repeats its message to the silent peer.
     let mut direct = deployment.upstream.master().side_wire();
     direct.run(&format!("PEXPIRE {} {LONG_MS}", key("held")));
-    await_records();
+    await_request();
     direct.run("ECHO end");
     let lines = std::iter::repeat_with(|| monitor.reply().text()).skip_while(|line| !line.contains("PEXPIRE"));
     assert_eq!(lines.take_while(|line| !line.contains("ECHO")).find(|line| is_check(line)), None);

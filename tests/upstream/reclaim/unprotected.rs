@@ -2,8 +2,11 @@
 
 use super::client::{Client, LONG_MS, key};
 use super::deployment::{Deployment, LONG_GRACE};
+use super::takeover::await_names;
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{FakeNode, Lockgate, Reply, ServerKind, command, eventually};
+
+const YEAR_2100_MS: u64 = 4_102_444_800_000;
 
 /// Returns the description of a health reason, if the node reports it.
 fn health_reason(client: &mut Client, code: &str) -> Option<String> {
@@ -116,14 +119,28 @@ fn await_marked_leases(deployment: &Deployment, count: usize) {
     });
 }
 
+/// Gives a crashed node a count of leases that have no stored names, as if it had granted them just before.
+fn mark_unnamed_leases(deployment: &Deployment, count: usize, until_unix_ms: u64) {
+    let mut master = deployment.upstream.master().side_wire();
+    let roster = master.run("KEYS lockgate:nodes*").items()[0].text();
+    for field in master.run(&format!("HKEYS {roster}")).items().iter().map(Reply::text) {
+        if field.starts_with("mark:n0:") {
+            let value = format!("999999999999 0 {count} {until_unix_ms} {count} {until_unix_ms} 0");
+            master.call(&["HSET", &roster, &field, &value]);
+        }
+    }
+}
+
 #[test]
-fn the_locks_of_a_crashed_node_show_in_health_and_count_once() {
+fn the_youngest_locks_of_a_crashed_node_show_in_health_and_count_once() {
     for (topology, count) in [(Topology::Single, 1), (Topology::Single, 2), (Topology::Cluster, 1)] {
         let mut deployment = Deployment::start_with(Upstream::start(topology), count, LONG_GRACE);
         let mut client = deployment.client(0);
         client.acquire("native", "ann");
         client.set_nx("library", "token", LONG_MS);
         await_marked_leases(&deployment, 2);
+        deployment.nodes[0].kill();
+        mark_unnamed_leases(&deployment, 2, YEAR_2100_MS);
         deployment.restart_node(0);
         for node in 0..count {
             let mut client = deployment.client(node);
@@ -135,26 +152,22 @@ fn the_locks_of_a_crashed_node_show_in_health_and_count_once() {
 }
 
 #[test]
-fn the_locks_of_a_node_that_never_returns_show_in_health_until_they_end() {
+fn the_youngest_locks_of_a_node_that_never_returns_show_in_health_until_they_end() {
     let config = format!("{LONG_GRACE}nodes.heartbeat = '200ms'\nnodes.timeout = '1s'");
     let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, &config);
     deployment.client(0).acquire("held", "ann");
     await_marked_leases(&deployment, 1);
     deployment.nodes[0].kill();
+    mark_unnamed_leases(&deployment, 1, YEAR_2100_MS);
     let mut client = deployment.client(1);
     eventually("health reports the lock", || health_reason(&mut client, "unprotected_lost_node"));
     // This stands for the passing of the lease.
-    let mut master = deployment.upstream.master().side_wire();
-    for field in master.run("HKEYS lockgate:nodes").items().iter().map(Reply::text) {
-        if field.starts_with("mark:n0:") {
-            master.call(&["HSET", "lockgate:nodes", &field, "1 0 1 1000"]);
-        }
-    }
+    mark_unnamed_leases(&deployment, 1, 1000);
     eventually("health recovers", || health_reason(&mut client, "unprotected_lost_node").is_none().then_some(()));
 }
 
 #[test]
-fn leases_that_a_full_master_cannot_store_show_in_health_and_stored_ones_do_not() {
+fn leases_whose_names_the_master_refuses_show_in_health_and_stored_ones_do_not() {
     let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 1, LONG_GRACE);
     deployment.client(0).acquire("held", "ann");
     deployment.stop_node(0);
@@ -162,13 +175,16 @@ fn leases_that_a_full_master_cannot_store_show_in_health_and_stored_ones_do_not(
     deployment.nodes[0].await_log("took over the leases");
     await_marked_leases(&deployment, 1);
     assert_eq!(deployment.client(0).run("LOCK.HEALTH").field("unprotected_locks"), Reply::Int(0));
+    await_names(&deployment, 0, 1);
     let mut master = deployment.upstream.master().side_wire();
-    master.run("CONFIG SET maxmemory 1");
+    assert_eq!(master.call(&["ACL", "SETUSER", "default", "-set", "(+set ~lock:* ~lockgate:fence)"]), b"+OK\r\n");
+    deployment.client(0).acquire("without-a-name", "ann");
+    await_marked_leases(&deployment, 2);
     deployment.stop_node(0);
-    assert_eq!(master.run("KEYS lockgate:leases*"), Reply::Array(Vec::new()));
-    master.run("CONFIG SET maxmemory 0");
+    assert!(deployment.nodes[0].output().contains("could not store all leases"));
+    master.run("ACL SETUSER default +set");
     deployment.restart_node(0);
     let mut client = deployment.client(0);
-    let says = eventually("health reports the lock", || health_reason(&mut client, "unprotected_lost_node"));
-    assert!(says.starts_with("up to 1 lock is unprotected"), "{says}");
+    let is_one = |says: &String| says.starts_with("up to 1 lock is unprotected");
+    eventually("health reports that lock", || health_reason(&mut client, "unprotected_lost_node").filter(is_one));
 }

@@ -91,7 +91,7 @@ impl Ledger {
                 entry.is_expiry_checked = true;
                 self.checks.schedule_with_lease(at, entry);
             } else if keeps_expired && entry.age_ms(now) < PEER_RETENTION_MS {
-                continue;
+                self.drop_name(at, now);
             } else if entry.role == Role::Lock {
                 self.end_state(at, now);
             } else if entry.keep_until() <= now {

@@ -71,6 +71,12 @@ pub(super) struct Entry {
     pub is_expiry_checked: bool,
     /// A recovery has shown that another node has a later record.
     pub is_outranked: bool,
+    /// When the present hold was first recorded, in the ticks of `naming`.
+    pub held_since: u16,
+    /// The present hold has been given to a list of stored names.
+    pub is_named: bool,
+    /// The entry is in the ledger's queue of leases without a name.
+    pub awaits_name: bool,
 }
 
 impl Entry {
@@ -96,6 +102,9 @@ impl Entry {
             tracking: Tracking::Idle,
             is_expiry_checked: false,
             is_outranked: false,
+            held_since: 0,
+            is_named: false,
+            awaits_name: false,
         }
     }
 

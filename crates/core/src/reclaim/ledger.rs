@@ -5,6 +5,7 @@ use slab::Slab;
 
 use super::check_queue::CheckQueue;
 use super::entry::{Entry, Role, entry_bytes, index_hash};
+use super::naming::LeaseTotals;
 use super::record::{
     KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record, RecordRules, Release, Restores,
     SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
@@ -48,9 +49,14 @@ pub struct Ledger {
     index_by_key: HashTable<u32>,
     pub(super) checks: CheckQueue,
     pub(super) released: ReleaseLog,
+    /// The indexes of the leases without a stored name. One whose entry does not await a name is skipped.
+    pub(super) unnamed: Vec<u32>,
+    pub(super) named_count: usize,
     rules: RecordRules,
     bytes_max: usize,
     lease_count: usize,
+    /// The leases without an expiry.
+    unlimited_count: usize,
     /// No lease with an expiry ends later. It falls only when there are no leases.
     latest_lease_end: MonotonicTime,
     lease_bytes: usize,
@@ -105,6 +111,9 @@ impl Ledger {
         let content = self.restorable(key, found, content, left_ms, role);
         let value = content.unwrap_or_default();
         let at = found.unwrap_or_else(|| self.insert(key, value));
+        if role == Role::Lock && content.is_ok() {
+            self.schedule_name(at, value, record.origin, now);
+        }
         self.update(at, |entry| {
             if matches!(record.origin, Origin::Extension | Origin::Renewal | Origin::Check) {
                 entry.has_missed_grant |= found.is_none() || !redo::is_same_lock(value, entry.value());
@@ -164,6 +173,7 @@ impl Ledger {
     pub(super) fn claim(&mut self, at: usize, number: u64, now: MonotonicTime) {
         if self.entries[at].role == Role::Unclaimed && number >= self.entries[at].absent_at {
             self.update(at, |entry| entry.role = Role::Lock);
+            self.schedule_name_of_new_hold(at, now);
             self.checks.schedule(at, &mut self.entries[at], now);
         }
     }
@@ -254,6 +264,7 @@ impl Ledger {
                 self.log_release(at, hash, 0, now);
             }
         }
+        self.drop_name(at, now);
         self.update(at, |entry| entry.end(now));
     }
 
@@ -334,9 +345,12 @@ impl Ledger {
         }
     }
 
-    /// The number of leases, and a time after which none of them lasts that has an expiry.
-    pub fn lease_totals(&self) -> (usize, MonotonicTime) {
-        (self.lease_count, if self.lease_count == 0 { MonotonicTime(0) } else { self.latest_lease_end })
+    pub fn lease_totals(&self) -> LeaseTotals {
+        LeaseTotals {
+            count: self.lease_count as u64,
+            until: if self.lease_count == 0 { MonotonicTime(0) } else { self.latest_lease_end },
+            has_unlimited: self.unlimited_count > 0,
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -379,6 +393,7 @@ impl Ledger {
             let others_end = if self.lease_count == 0 { MonotonicTime(0) } else { self.latest_lease_end };
             self.latest_lease_end = if entry.until == NO_EXPIRY { others_end } else { others_end.max(entry.until) };
             self.lease_count += 1;
+            self.unlimited_count += usize::from(entry.until == NO_EXPIRY);
             self.lease_bytes += entry.size_bytes();
             return;
         }
@@ -393,6 +408,7 @@ impl Ledger {
         let entry = &self.entries[at];
         if entry.is_lease() {
             self.lease_count -= 1;
+            self.unlimited_count -= usize::from(entry.until == NO_EXPIRY);
             self.lease_bytes -= entry.size_bytes();
             return;
         }
@@ -405,6 +421,7 @@ impl Ledger {
     pub(super) fn remove(&mut self, at: usize) {
         self.subtract_from_totals(at);
         let entry = self.entries.remove(at);
+        self.named_count -= usize::from(entry.is_named);
         if let Ok(slot) = self.index_by_key.find_entry(entry.index_hash(), |index| *index as usize == at) {
             slot.remove();
         }
@@ -452,7 +469,7 @@ impl Ledger {
 }
 
 /// The hashes under which the holders of `entry` are logged.
-fn token_hashes(entry: &Entry) -> Vec<u64> {
+pub(super) fn token_hashes(entry: &Entry) -> Vec<u64> {
     let tokens = match Snapshot::parse(entry.value()) {
         Some(snapshot) => snapshot.holders().collect(),
         None if entry.fence() == 0 => vec![entry.value()],

@@ -1,12 +1,15 @@
 //! The logic of reclaim. Every write to a lock has a number, and a node keeps the latest [`Record`] of each key in a [`Ledger`]. A recovery
 //! redoes the records above a new master's counter. [`Note`]s tell which node has the latest, and each node's [`Participant`] keeps in step
-//! with the others through the [`Roster`].
+//! with the others through the [`Roster`]. A [`NameList`] on each master lets another node take the leases over.
 
 mod check_queue;
 mod checks;
 mod entry;
-mod inheritance;
+mod format_4;
+mod history;
 mod ledger;
+mod name_list;
+mod naming;
 mod notes;
 mod record;
 mod recovery;
@@ -17,15 +20,18 @@ mod round;
 mod scope;
 mod slot_set;
 mod snapshot;
-mod stored_leases;
+mod stored_names;
 pub mod strict;
 #[cfg(test)]
 mod tests;
 mod unprotected;
 
 pub use checks::DueCheck;
-pub use inheritance::{HeldLease, INHERITANCE_FIELDS};
+pub use format_4::INHERITANCE_FIELDS;
+pub use history::KeyHistory;
 pub use ledger::{KnownLock, Ledger, LedgerUsage};
+pub use name_list::{ListEntry, ListState, ListStep, NameList, StepResult, WrittenList, first_free_chunk, list_expiry};
+pub use naming::{LeaseTotals, ListDetail, NAMING_AGE_MS};
 pub use notes::{NOTE_BYTES, Note, NoteSet, encode_notes};
 pub use record::{
     CounterId, KeyPolicy, KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record, RecordRules,
@@ -44,5 +50,5 @@ pub use round::{
 pub use scope::{MissedRound, Objections, SlotScope};
 pub use slot_set::{SLOT_COUNT, SlotSet};
 pub use snapshot::{Snapshot, is_snapshot};
-pub use stored_leases::{LeaseChunk, StoredLease};
+pub use stored_names::{Chunk, ChunkWriter, EncodedChunk, StoredName};
 pub use unprotected::{Unprotected, UnprotectedCounts};

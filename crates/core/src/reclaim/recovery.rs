@@ -184,7 +184,7 @@ impl Ledger {
         let first_rival_fence = if let Trust::Late { first_fence, .. } = trust { first_fence } else { u64::MAX };
         let mut lost = Vec::new();
         for at in self.indexes(|entry| entry.role != Role::Absent && is_above(entry, cutoffs)) {
-            let entry = &mut self.entries[at];
+            let entry = &self.entries[at];
             // A notes its state, which then expires. B leaves a released value or its own earlier lease on that key to be overwritten, so
             // A still has to do that.
             let has_run_out = entry.until <= now && !(trust.has_all_notes() && notes.was_noted_as_present(entry));
@@ -193,7 +193,7 @@ impl Ledger {
                 // B's shorter lease has run out, and C has a later state, which may be of A's hold. A must not take that for released, and may
                 // have to claim the key for C in a later round.
                 Rank::Ended(_) if entry.role == Role::Lock && may_be_continued() => {
-                    entry.until = entry.until.min(now);
+                    self.update(at, |entry| entry.until = entry.until.min(now));
                     Rank::Outranked
                 }
                 rank => rank,
@@ -201,6 +201,7 @@ impl Ledger {
             match rank {
                 // B may have extended A's lease. That it has run out then ends nothing, and A may have to claim the key for B in a later round.
                 Rank::Outranked => {
+                    let entry = &mut self.entries[at];
                     entry.is_outranked = true;
                     self.checks.schedule_with_lease(at, entry);
                 }

@@ -15,6 +15,24 @@ pub(super) struct ReleasedToken {
     pub until: MonotonicTime,
 }
 
+/// A token is passed on as its hash, its number and the remaining ms, each a `u64` in little endian.
+pub(super) const RELEASED_TOKEN_BYTES: usize = 24;
+
+impl ReleasedToken {
+    pub fn encode(&self, bytes: &mut Vec<u8>, now: MonotonicTime) {
+        bytes.extend(
+            [self.hash, self.number, self.until.micros_since(now) / 1000].into_iter().flat_map(u64::to_le_bytes),
+        );
+    }
+
+    pub fn decode_all(bytes: &[u8], now: MonotonicTime) -> impl Iterator<Item = ReleasedToken> {
+        bytes.as_chunks().0.as_chunks::<3>().0.iter().map(move |words| {
+            let [hash, number, left_ms] = words.map(u64::from_le_bytes);
+            ReleasedToken { hash, number, until: now.plus_ms(left_ms) }
+        })
+    }
+}
+
 pub(super) fn token_hash(db: Db, name: &[u8], token: &[u8]) -> u64 {
     stable_hash(&[&db.to_le_bytes(), &(name.len() as u32).to_le_bytes(), name, token])
 }

@@ -4,7 +4,9 @@
 //! Nobody grants until all are done. A node that shows no progress for the grace period is marked silent, and is no longer waited for.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
+use super::name_list::ListEntry;
 use super::scope::{MissedRound, Objections, SlotScope};
 use crate::domain::MonotonicTime;
 use crate::value::MAX_FENCE;
@@ -18,8 +20,10 @@ const OBJECTIONS_FIELD_PREFIX: &str = "objects:";
 const MISSED_FIELD_PREFIX: &str = "missed:";
 const NODE_FIELD_PREFIX: &str = "node:";
 const COUNT_FIELD_PREFIX: &str = "mark:";
-const LIST_FIELD_PREFIX: &str = "stored:";
-/// A list of stored leases has at most this many chunks.
+const LIST_FIELD_PREFIX: &str = "names:";
+/// Has the end of the list's chunk numbers, once its node has stopped. Format 4 knows only this field.
+const STOPPED_FIELD_PREFIX: &str = "stored:";
+/// The chunks of a list of names have numbers below this.
 pub const STORED_CHUNKS_MAX: usize = 1 << 15;
 /// Beyond this number of nodes, those that started first are dropped.
 const NODES_MAX: usize = 256;
@@ -80,9 +84,13 @@ pub struct LeaseCount {
     /// On the node's own clock.
     pub at: MonotonicTime,
     pub leases: HeldLeases,
+    /// Those of them whose names are not stored.
+    pub unnamed: HeldLeases,
+    /// The names in its lists on all masters, some of which may be stale.
+    pub name_count: u64,
 }
 
-/// The leases of a node on all masters. If it crashes, they are unprotected.
+/// The leases of a node on all masters. If it crashes, they are unprotected until another node has taken them over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HeldLeases {
     pub count: u64,
@@ -96,32 +104,58 @@ impl HeldLeases {
     }
 }
 
-/// Says that `node` has stored its leases on this master, because no peer took them when it stopped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoredList<'a> {
-    pub node: &'a str,
-    pub chunk_count: usize,
+/// What a roster says about the names that `node` has stored on its master.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StoredList {
+    /// `None` if the node is of an earlier format.
+    pub entry: Option<ListEntry>,
+    /// The end of the chunk numbers, if the node has stopped and left the list to the next one.
+    pub chunks_at_stop: Option<usize>,
 }
 
-impl StoredList<'_> {
-    /// The field whose value is `chunk_count`.
-    pub fn field(&self) -> String {
-        format!("{LIST_FIELD_PREFIX}{}", self.node)
+impl StoredList {
+    /// The fields of `entry` and of `chunks_at_stop`.
+    pub fn fields(node: &str) -> [String; 2] {
+        [LIST_FIELD_PREFIX, STOPPED_FIELD_PREFIX].map(|prefix| format!("{prefix}{node}"))
+    }
+
+    pub fn chunks(&self) -> Range<usize> {
+        let known = self.entry.as_ref().map(|entry| entry.chunks.clone()).filter(|chunks| !chunks.is_empty());
+        known.unwrap_or(0..self.chunks_at_stop.unwrap_or(0))
+    }
+
+    pub fn version(&self) -> u64 {
+        self.entry.as_ref().map_or(0, |entry| entry.version)
     }
 }
 
 impl LeaseCount {
-    /// The field and the value that store the count of `node`. Only format 3 uses the second word.
-    pub fn encode(&self, node: &str) -> (String, String) {
-        let LeaseCount { at, leases: HeldLeases { count, until_unix_ms } } = self;
-        (format!("{COUNT_FIELD_PREFIX}{node}"), format!("{} 0 {count} {until_unix_ms}", at.0))
+    pub fn field(node: &str) -> String {
+        format!("{COUNT_FIELD_PREFIX}{node}")
+    }
+
+    /// Only format 3 uses the second word, and format 4 ends after the fourth.
+    pub fn encode(&self) -> String {
+        let LeaseCount { at, leases: HeldLeases { count, until_unix_ms }, unnamed, name_count } = self;
+        format!("{} 0 {count} {until_unix_ms} {} {} {name_count}", at.0, unnamed.count, unnamed.until_unix_ms)
     }
 
     fn parse(text: &[u8]) -> Option<LeaseCount> {
         let mut words = str::from_utf8(text).ok()?.split(' ');
         let at = MonotonicTime(words.next()?.parse().ok()?);
         let leases = HeldLeases { count: parse_number(words.nth(1))?, until_unix_ms: parse_number(words.next())? };
-        Some(LeaseCount { at, leases })
+        let mut number = || parse_number(words.next());
+        let unnamed =
+            number().zip(number()).map_or(leases, |(count, until_unix_ms)| HeldLeases { count, until_unix_ms });
+        Some(LeaseCount { at, leases, unnamed, name_count: number().unwrap_or(0) })
+    }
+
+    /// An upper bound on the leases that stay unprotected when a successor has found `found` of the names.
+    pub fn remaining_after(&self, found: u64) -> HeldLeases {
+        match self.name_count.saturating_sub(found) {
+            0 => self.unnamed,
+            missing => HeldLeases { count: self.leases.count.min(self.unnamed.count + missing), ..self.leases },
+        }
     }
 }
 
@@ -249,11 +283,17 @@ impl Roster {
         self.fields_by_node(COUNT_FIELD_PREFIX).filter_map(|(node, text)| Some((node, LeaseCount::parse(text)?)))
     }
 
-    pub fn stored_lists(&self) -> impl Iterator<Item = StoredList<'_>> {
-        self.fields_by_node(LIST_FIELD_PREFIX).filter_map(|(node, text)| {
-            let chunk_count = str::from_utf8(text).ok()?.parse().ok().filter(|count| *count <= STORED_CHUNKS_MAX)?;
-            Some(StoredList { node, chunk_count })
-        })
+    /// By node. An entry that is damaged counts as one without chunks.
+    pub fn stored_lists(&self) -> BTreeMap<&str, StoredList> {
+        let mut lists = BTreeMap::<&str, StoredList>::new();
+        for (node, text) in self.fields_by_node(LIST_FIELD_PREFIX) {
+            lists.entry(node).or_default().entry = Some(ListEntry::parse(text).unwrap_or_default());
+        }
+        for (node, text) in self.fields_by_node(STOPPED_FIELD_PREFIX) {
+            let end = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+            lists.entry(node).or_default().chunks_at_stop = end.filter(|end| *end <= STORED_CHUNKS_MAX);
+        }
+        lists
     }
 
     /// The edits that delete the lease counts of the nodes that `is_gone` selects.

@@ -622,28 +622,65 @@ fn a_rule_decides_which_locks_are_restored() {
 }
 
 #[test]
-fn a_peer_that_inherits_a_ledger_recovers_like_its_first_owner() {
+fn a_successor_recovers_like_the_node_that_has_stopped() {
     for (writes, expected) in [(&[(10, Take(ANN))][..], Some(ANN)), (&[(10, Take(BOB)), (20, Release(BOB))], None)] {
-        let (stopping, mut heir) = (ledger(writes), ledger(&[(5, Take(BOB))]));
-        for record in [stopping.encode_leases(NOW), stopping.encode_other_records(NOW, NOW)].concat() {
-            heir.inherit_record(&Ledger::inherited_key(&record).unwrap(), &record, NOW).unwrap();
+        let (stopping, mut successor) = (ledger(writes), ledger(&[(5, Take(BOB))]));
+        let mut list = ChunkWriter::default();
+        stopping.collect_names(|_| true, ListDetail::Histories, NOW, &mut list);
+        list.push_released(&stopping.encode_released(NOW));
+        let Chunk { names, released } = Chunk::decode(&list.finish()[0].bytes).unwrap();
+        successor.inherit_released(&released, NOW);
+        let [name] = &names[..] else { panic!("{names:?}") };
+        successor.inherit_history(&name.key, name.history.as_ref().unwrap(), !name.needs_read(), NOW);
+        assert_eq!(name.needs_read(), expected.is_some());
+        if let Some(state) = expected.map(present) {
+            let origin = name.origin_of(state, true).unwrap();
+            successor.record(&name.key, Record { number: 30, position: 0, state, origin }, NOW);
         }
-        heir.inherit_released(&stopping.encode_released(NOW), NOW);
-        let mut nodes = [heir];
+        let mut nodes = [successor];
         let mut round = TestRound::note(&nodes, 5, Some(BOB), Trust::Full);
         round.redo(&mut nodes);
         assert_eq!(round.value.as_deref(), expected);
     }
 }
 
+fn due_names(node: &mut Ledger, after_ms: u64) -> u64 {
+    let mut list = ChunkWriter::default();
+    node.take_due_names((NAMING_AGE_MS, NOW.plus_ms(after_ms)), &mut [&mut list], |_| Some(0));
+    list.name_count()
+}
+
 #[test]
-fn a_record_that_becomes_a_lease_while_its_node_stops_is_passed_on() {
-    let (began_at, later) = (NOW.plus_ms(100), NOW.plus_ms(200));
-    assert!(ledger(&[(20, Take(ANN))]).encode_other_records(began_at, later).is_empty());
-    let mut node = ledger(&[(20, Leave(ANN))]);
-    assert!(node.encode_leases(began_at).is_empty());
-    node.record(&key(), Record { number: 21, position: 0, state: present(ANN), origin: Origin::Take }, began_at);
-    assert_eq!(node.encode_other_records(began_at, later).len(), 1);
+fn a_lease_is_named_once_after_a_second_however_often_it_is_renewed() {
+    let mut node = ledger(&[(10, Take(ANN))]);
+    let mut named_after_ms = Vec::new();
+    for after_ms in (100..3000).step_by(100) {
+        let renewal = Record { number: after_ms, position: 0, state: present(ANN), origin: Origin::Renewal };
+        node.record(&key(), renewal, NOW.plus_ms(after_ms));
+        assert_eq!(node.unnamed_totals(NOW.plus_ms(after_ms)).count, u64::from(named_after_ms.is_empty()));
+        named_after_ms.extend((due_names(&mut node, after_ms) > 0).then_some(after_ms));
+    }
+    assert!(matches!(named_after_ms[..], [1000..=1200]), "{named_after_ms:?}");
+}
+
+#[test]
+fn a_key_that_is_always_held_gets_no_name_while_each_hold_is_short() {
+    let mut node = ledger(&[]);
+    for (after_ms, value) in (900..9000).step_by(900).zip([ANN, BOB].into_iter().cycle()) {
+        assert_eq!(due_names(&mut node, after_ms), 0);
+        let grant = Record { number: after_ms, position: 0, state: present(value), origin: Origin::Take };
+        node.record(&key(), grant, NOW.plus_ms(after_ms));
+    }
+    assert_eq!(due_names(&mut node, 10_000), 1);
+}
+
+#[test]
+fn a_named_lease_whose_value_is_replaced_is_named_again_at_once() {
+    let mut node = ledger(&[(10, Take(ANN))]);
+    assert_eq!(due_names(&mut node, 1500), 1);
+    let change = Record { number: 20, position: 0, state: present(BOB), origin: Origin::Write };
+    node.record(&key(), change, NOW.plus_ms(1500));
+    assert_eq!(due_names(&mut node, 1500), 1);
 }
 
 #[test]

@@ -166,7 +166,7 @@ impl UpstreamHealth {
     pub(crate) fn unprotected_locks(&self, status: &ReclaimStatus) -> UnprotectedLocks {
         let peers = if status.format_1_nodes.is_empty() { Vec::new() } else { self.membership.peers() };
         let of_format_1 = peers.iter().filter(|(id, _)| status.format_1_nodes.iter().any(|node| **node == **id));
-        let searches_leases = self.store.leases().gate().is_some() && !self.settings.is_upstream_embedded;
+        let searches_leases = self.store.leases().gate().is_some();
         let unsearched_leases = if searches_leases { self.membership.roster().unsearched_leases() } else { 0 };
         UnprotectedLocks {
             over_memory: status.unprotected[Unprotected::Memory],

@@ -1,18 +1,19 @@
-//! Deals with the leases of nodes that are gone: takes over those that a stopping node has stored, and counts those of a crashed one.
+//! Finds what the nodes that are gone have left in the rosters: has their lists taken over, and counts their leases until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::reclaim::LeaseCount;
+use lockgate_core::reclaim::{HeldLeases, LeaseCount, Roster};
 use lockgate_store::StoreError;
-use lockgate_store::reclaim::StoredLeases;
-use lockgate_upstream::lock_masters::LockMaster;
+use lockgate_store::reclaim::read_roster;
+use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::router::Router;
 use tokio::time::Instant;
 
 use super::reclaimer::Reclaimer;
+use super::successor::{Lists, Successor};
 use crate::peers::run_name;
 
 /// How often a node that has just started checks whether it knows a master.
@@ -21,136 +22,259 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the rosters are read while they show leases of a lost node.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
-const RELIEVED_NODES_MAX: usize = 256;
+/// A node can crash before it has followed a roster to another slot, so the former slot is read for this long.
+const FORMER_SLOT_RETENTION: Duration = Duration::from_secs(60);
 
-/// What one master says about other nodes.
+/// Takes over the leases of the nodes that stop, crash or have ended before this one started, until dropped.
+pub async fn take_over_leases(reclaimer: &Reclaimer, router: &Rc<Router>) {
+    if reclaimer.store.leases().gate().is_none() {
+        return std::future::pending().await;
+    }
+    let successor = Successor::new(reclaimer, router);
+    let departed = DepartedNodes { reclaimer, router, successor: &successor, roster_slots: BTreeMap::new() };
+    tokio::join!(biased; reclaimer.peers.takeover_requests.serve(&successor), departed.run());
+}
+
+/// What the rosters say about one node.
 #[derive(Default)]
-struct Findings {
-    counts: Vec<(String, LeaseCount)>,
-    /// The nodes that have left the roster, and whose stored leases this node has taken over.
-    relieved_nodes: Vec<String>,
+struct Traces {
+    /// Each master of a cluster has a count with all of a node's leases, so only the latest counts.
+    count: Option<LeaseCount>,
+    count_slots: Vec<Option<Slot>>,
+    lists: Lists,
+    /// It has not left all rosters.
+    is_listed: bool,
 }
 
-pub struct DepartedNodes<'a> {
-    reclaimer: &'a Reclaimer,
-    router: &'a Rc<Router>,
-    /// Older data can bring back the counts of these nodes.
-    relieved_nodes: BTreeSet<String>,
-}
-
-impl<'a> DepartedNodes<'a> {
-    pub fn new(reclaimer: &'a Reclaimer, router: &'a Rc<Router>) -> Self {
-        DepartedNodes { reclaimer, router, relieved_nodes: BTreeSet::new() }
+impl Traces {
+    /// Whether the node has stopped with all its names stored.
+    fn has_left_all_names(&self) -> bool {
+        let is_of_earlier_format = || !self.is_listed && self.lists.iter().all(|(_, list)| list.entry.is_none());
+        !self.lists.is_empty() && (self.sealed().is_some() || is_of_earlier_format())
     }
 
-    /// Reads the rosters at the start, when a peer has left, and while they show leases of a node that is no peer.
-    pub async fn run(mut self) {
-        // The embedded server has its writes on disk, and ends with its node.
-        if self.reclaimer.store.leases().gate().is_none() || self.reclaimer.settings.is_upstream_embedded {
-            return std::future::pending().await;
+    /// A successor of format 4 has deleted the chunks of a list that it has taken, and only the field that it knows.
+    fn sealed(&self) -> Option<HeldLeases> {
+        let mut left = self.lists.iter().filter(|(_, list)| list.chunks_at_stop.is_some());
+        left.find_map(|(_, list)| list.entry.as_ref()?.sealed)
+    }
+
+    /// An upper bound on the leases that stay unprotected when `found` of the names have been taken over.
+    fn remaining_after(&self, found: u64) -> HeldLeases {
+        match self.sealed() {
+            Some(all) => HeldLeases { count: all.count.saturating_sub(found), ..all },
+            None if self.has_left_all_names() => HeldLeases::default(),
+            None => self.count.map(|count| count.remaining_after(found)).unwrap_or_default(),
         }
+    }
+}
+
+#[derive(Default)]
+struct Findings {
+    nodes: BTreeMap<String, Traces>,
+    /// Every master has answered.
+    is_complete: bool,
+}
+
+impl Findings {
+    fn add(&mut self, first_slot: Option<Slot>, roster: &Roster, is_current: bool) {
+        for (node, count) in roster.lease_counts() {
+            let traces = self.nodes.entry(node.to_owned()).or_default();
+            traces.count = traces.count.into_iter().chain([count]).max_by_key(|count| count.at);
+            traces.count_slots.push(first_slot);
+        }
+        for (node, list) in roster.stored_lists() {
+            self.nodes.entry(node.to_owned()).or_default().lists.push((first_slot, list));
+        }
+        for (node, _) in roster.nodes().filter(|_| is_current) {
+            self.nodes.entry(node.to_owned()).or_default().is_listed = true;
+        }
+    }
+}
+
+struct DepartedNodes<'a> {
+    reclaimer: &'a Reclaimer,
+    router: &'a Rc<Router>,
+    successor: &'a Successor<'a>,
+    /// When each slot last had a master's roster.
+    roster_slots: BTreeMap<Option<Slot>, Instant>,
+}
+
+impl DepartedNodes<'_> {
+    /// Reads the rosters at the start, when a peer has left or may have unseen, and while they show leases of a node that is no peer.
+    async fn run(mut self) {
         while !self.router.lock_masters().iter().any(|master| master.links.is_available()) {
             tokio::time::sleep(START_POLL_INTERVAL).await;
         }
-        let mut read_at = Some(Instant::now());
-        let mut seen_departures = 0;
+        let mut read_at = None;
+        let mut seen_changes = None;
         loop {
-            let departures = self.reclaimer.membership.roster().departure_count();
-            if std::mem::replace(&mut seen_departures, departures) != departures
+            self.roster_slots
+                .extend(self.router.lock_masters().iter().map(|master| (master.keys.first_slot(), Instant::now())));
+            self.roster_slots.retain(|_, seen_at| seen_at.elapsed() < FORMER_SLOT_RETENTION);
+            let changes = Some(self.count_changes());
+            if std::mem::replace(&mut seen_changes, changes) != changes
                 || read_at.is_some_and(|at| at <= Instant::now())
             {
-                read_at = self.read_rosters().await.map(|pause| Instant::now() + pause);
+                read_at = self.relieve_nodes().await.map(|pause| Instant::now() + pause);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn live_peers(&self) -> BTreeSet<String> {
-        self.reclaimer.membership.roster().peers().iter().map(|(id, peer)| run_name(id, peer.run_id)).collect()
+    /// A new master can have lists that were deleted, and a node that was not subscribed can have missed a peer altogether.
+    fn count_changes(&self) -> [u64; 3] {
+        let left_epochs = self.reclaimer.store.leases().gate().map_or(0, |gate| gate.left_count());
+        let peers = self.reclaimer.membership.roster();
+        [peers.departure_count(), peers.subscription_id(), left_epochs]
     }
 
-    /// Returns after how long they have to be read again, if at all.
-    async fn read_rosters(&mut self) -> Option<Duration> {
-        // A peer that leaves during the read causes another.
-        let peers = self.live_peers();
-        let unsearched_leases = self.reclaimer.membership.roster().unsearched_leases();
-        let masters = self.router.lock_masters();
-        let outcomes = join_all(masters.iter().map(|master| self.read_master(master))).await;
-        let is_complete = !outcomes.is_empty() && outcomes.iter().all(Option::is_some);
-        // Each master of a cluster has a count with all of a node's leases, so only the latest counts.
-        let mut latest = BTreeMap::<String, LeaseCount>::new();
-        for Findings { counts, relieved_nodes } in outcomes.into_iter().flatten() {
-            self.relieved_nodes.extend(relieved_nodes);
-            for (node, count) in counts {
-                let known = latest.entry(node).or_insert(count);
-                *known = std::cmp::max_by_key(*known, count, |count| count.at);
+    fn live_nodes(&self) -> BTreeSet<String> {
+        let own_name = self.reclaimer.peers.own_name();
+        let peers = self.reclaimer.membership.roster();
+        peers.peers().iter().map(|(id, peer)| run_name(id, peer.run_id)).chain([own_name]).collect()
+    }
+
+    async fn read_rosters(&self) -> Findings {
+        let (masters, service) = (self.router.lock_masters(), self.router.service_caller(self.router.default_db()));
+        let master_of = |first_slot| masters.iter().find(|master| master.keys.first_slot() == first_slot);
+        let slots: BTreeSet<_> =
+            masters.iter().map(|master| master.keys.first_slot()).chain(self.roster_slots.keys().copied()).collect();
+        let read = async |first_slot: &Option<Slot>| match master_of(*first_slot) {
+            Some(master) if !master.links.is_available() => None,
+            _ => match read_roster(&service, *first_slot).await {
+                Err(error) if error.is_permanent_refusal() && !error.is_redirect() => Some(Roster::default()),
+                outcome => outcome.ok(),
+            },
+        };
+        let mut findings = Findings { is_complete: !masters.is_empty(), ..Findings::default() };
+        for (first_slot, roster) in slots.iter().zip(join_all(slots.iter().map(read)).await) {
+            match roster {
+                Some(roster) => findings.add(*first_slot, &roster, master_of(*first_slot).is_some()),
+                None => findings.is_complete &= master_of(*first_slot).is_none(),
             }
         }
-        while self.relieved_nodes.len() > RELIEVED_NODES_MAX {
-            self.relieved_nodes.pop_first();
-        }
-        let now_ms = self.reclaimer.clock.now_unix_ms();
-        latest
-            .retain(|node, count| count.leases.is_held_at(now_ms) && !peers.contains(node) && !self.is_protected(node));
-        let (lost, undecided): (Vec<_>, Vec<_>) = latest.iter().partition(|(node, _)| self.is_lost(node));
-        self.reclaimer.state.set_leases_of_lost_nodes(lost.iter().map(|(_, count)| count.leases).collect());
-        if !is_complete || !undecided.is_empty() {
-            return Some(Duration::ZERO);
-        }
-        self.reclaimer.membership.roster().mark_leases_searched(unsearched_leases);
-        (!lost.is_empty()).then_some(RECOUNT_INTERVAL)
+        findings
     }
 
-    /// Whether `node` is this one, or has stopped and left all its leases to another.
-    fn is_protected(&self, node: &str) -> bool {
-        node == self.reclaimer.peers.own_name()
-            || self.relieved_nodes.contains(node)
-            || self.reclaimer.membership.roster().has_handed_over(node)
+    /// Returns after how long the rosters have to be read again, if at all.
+    async fn relieve_nodes(&self) -> Option<Duration> {
+        // A peer that leaves during the read causes another.
+        let live_nodes = self.live_nodes();
+        let unsearched_leases = self.reclaimer.membership.roster().unsearched_leases();
+        let Findings { mut nodes, is_complete } = self.read_rosters().await;
+        nodes.retain(|node, traces| {
+            !live_nodes.contains(node) && (!traces.lists.is_empty() || self.unprotected(node, traces).is_some())
+        });
+        let (departed, undecided): (Vec<_>, Vec<_>) =
+            nodes.iter().partition(|(node, traces)| self.has_departed(node, traces));
+        let mut lost: BTreeMap<&str, _> =
+            departed.iter().map(|(node, traces)| (node.as_str(), self.unprotected(node, traces))).collect();
+        let report = |lost: &BTreeMap<&str, Option<HeldLeases>>| {
+            self.reclaimer.state.set_leases_of_lost_nodes(lost.values().flatten().copied().collect());
+        };
+        report(&lost);
+        if is_complete && undecided.is_empty() {
+            self.reclaimer.membership.roster().mark_leases_searched(unsearched_leases);
+        }
+        let mut pause = (!is_complete || !undecided.is_empty()).then_some(Duration::ZERO);
+        for (node, traces) in departed.into_iter().filter(|(_, traces)| !traces.lists.is_empty()) {
+            let next_pause = match self.take_over(node, &traces.lists).await {
+                Ok(pause) => pause,
+                Err(error) if error.is_permanent_refusal() && !error.is_caused_by_move() => Some(RECOUNT_INTERVAL),
+                Err(_) => Some(Duration::ZERO),
+            };
+            pause = pause.into_iter().chain(next_pause).min();
+            lost.insert(node, self.unprotected(node, traces));
+            report(&lost);
+        }
+        pause.or(lost.values().any(Option::is_some).then_some(RECOUNT_INTERVAL))
+    }
+
+    /// The leases of `node` that no running node is known to have.
+    fn unprotected(&self, node: &str, traces: &Traces) -> Option<HeldLeases> {
+        let Reclaimer { state, membership, clock, .. } = self.reclaimer;
+        let leases = match self.successor.entered_count(node, &traces.lists) {
+            // Older data can bring back the count of such a node.
+            _ if state.has_taken_over(node) || membership.roster().has_handed_over(node) => return None,
+            Some(found) => traces.remaining_after(found),
+            None => traces.count.map(|count| count.leases).or(traces.sealed())?,
+        };
+        leases.is_held_at(clock.now_unix_ms()).then_some(leases)
     }
 
     /// Whether `node`, which is no peer, cannot be one that has yet to introduce itself. A process whose ID this one has taken is never a peer.
-    fn is_lost(&self, node: &str) -> bool {
+    fn has_departed(&self, node: &str, traces: &Traces) -> bool {
+        if traces.has_left_all_names()
+            || (self.reclaimer.settings.is_upstream_embedded && self.reclaimer.is_node_gone(node))
+        {
+            return true;
+        }
         let now = self.reclaimer.clock.now();
         let peers = self.reclaimer.membership.roster();
         let is_replaced = peers.is_gone(node, u64::MAX, now);
         let id = node.rsplit_once(':').map_or(node, |(id, _)| id);
-        (is_replaced && peers.has_met_subscribers())
+        peers.has_stopped(node)
+            || (is_replaced && peers.has_met_subscribers())
             || (peers.knows_all_peers(now) && (is_replaced || !peers.is_node_alive(id.as_bytes())))
     }
 
-    /// Returns `None` if the master has to be asked again.
-    async fn read_master(&self, master: &LockMaster) -> Option<Findings> {
-        if !master.links.is_available() {
-            return None;
+    /// Takes over the lists of `node` and deletes them, unless another node does. Returns when to look at them again, if at all.
+    async fn take_over(&self, node: &str, lists: &Lists) -> Result<Option<Duration>, StoreError> {
+        let (successor, Reclaimer { peers, state, clock, .. }) = (self.successor, self.reclaimer);
+        if peers.is_stopping() || peers.takeover_requests.is_working_for(node) || !successor.claim(node, lists).await? {
+            return Ok(Some(Duration::ZERO));
         }
-        match self.take_over_stored_leases(master).await {
-            Err(error) if error.is_permanent_refusal() && !error.is_redirect() => Some(Findings::default()),
-            outcome => outcome.ok(),
-        }
-    }
-
-    async fn take_over_stored_leases(&self, master: &LockMaster) -> Result<Findings, StoreError> {
-        let stored = StoredLeases {
-            store: self.reclaimer.store.reclaim_store(),
-            service: self.router.service_caller(self.router.default_db()),
-            first_slot: master.keys.first_slot(),
-        };
-        let roster = stored.read_roster().await?;
-        let mut relieved_nodes = Vec::new();
-        let is_stopping = || self.reclaimer.peers.is_stopping();
-        for list in roster.stored_lists().filter(|_| !is_stopping()) {
-            // A node that is still listed may still be writing its list.
-            let is_complete = roster.phase_of(list.node).is_none();
-            if is_complete || self.is_protected(list.node) || self.is_lost(list.node) {
-                stored.take_over(list, |db| self.router.service_caller(db), is_stopping).await?;
-                self.reclaimer.state.mark_leases_inherited();
-                tracing::info!(node = %list.node, "took over the leases that a stopped node has stored");
-                relieved_nodes.extend(is_complete.then(|| list.node.to_owned()));
+        // Another node may have finished just before the claim.
+        let Findings { mut nodes, is_complete } = self.read_rosters().await;
+        let traces = nodes.remove(node).unwrap_or_default();
+        let was_entered = successor.entered_count(node, &traces.lists).is_some();
+        if !traces.lists.is_empty() {
+            let found = successor.enter(node, &traces.lists, false).await?;
+            if peers.is_stopping() {
+                return Ok(None);
+            }
+            if !was_entered {
+                let how = if traces.has_left_all_names() || self.reclaimer.membership.roster().has_stopped(node) {
+                    "stopped"
+                } else {
+                    "lost"
+                };
+                tracing::info!(%node, names = found, "took over the leases that a {how} node has stored");
+            }
+            if !is_complete {
+                return Ok(Some(Duration::ZERO));
+            }
+            let remaining = traces.remaining_after(found);
+            if traces.has_left_all_names() && remaining.count == 0 && successor.has_kept_all() {
+                state.mark_taken_over(node);
+            }
+            self.replace_count(node, &traces, Some(remaining).filter(|leases| leases.is_held_at(clock.now_unix_ms())))
+                .await?;
+            if !successor.store_own_names().await {
+                return Ok(Some(RECOUNT_INTERVAL));
             }
         }
-        Ok(Findings {
-            counts: roster.lease_counts().map(|(node, count)| (node.to_owned(), count)).collect(),
-            relieved_nodes,
-        })
+        for (first_slot, list) in &traces.lists {
+            successor.stored_names(node, *first_slot).delete_list(list.chunks()).await?;
+        }
+        successor.stored_names(node, lists[0].0).delete_claim().await?;
+        Ok((!is_complete || traces.lists.is_empty()).then_some(Duration::ZERO))
+    }
+
+    /// Leaves the other nodes a count of only the `remaining` leases.
+    async fn replace_count(
+        &self,
+        node: &str,
+        traces: &Traces,
+        remaining: Option<HeldLeases>,
+    ) -> Result<(), StoreError> {
+        let at = traces.count.map(|count| count.at).unwrap_or_default().plus_ms(1);
+        let count = remaining.map(|leases| LeaseCount { at, leases, unnamed: leases, name_count: 0 });
+        let slots: BTreeSet<_> = traces.count_slots.iter().chain(count.map(|_| &traces.lists[0].0)).collect();
+        for first_slot in slots {
+            self.successor.stored_names(node, *first_slot).replace_count(count).await?;
+        }
+        Ok(())
     }
 }

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::reclaim::HeldLeases;
-use lockgate_store::{KeyLayout, Store};
+use lockgate_core::reclaim::{HeldLeases, LeaseCount, LeaseTotals};
+use lockgate_store::KeyLayout;
 use lockgate_upstream::router::Router;
 
 use super::reclaimer::Reclaimer;
@@ -16,7 +16,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn write_lease_counts(reclaimer: &Reclaimer, router: &Rc<Router>) {
-    let Reclaimer { store, peers, clock, state, .. } = reclaimer;
+    let Reclaimer { store, peers, state, .. } = reclaimer;
     let name = peers.own_name();
     loop {
         store.leases().wait_for_count_request().await;
@@ -26,9 +26,9 @@ pub async fn write_lease_counts(reclaimer: &Reclaimer, router: &Rc<Router>) {
         }
         let (masters, counts) = (router.lock_masters(), store.reclaim_store());
         let service = router.service_caller(router.default_db());
-        let leases = held_leases(store, clock.now_unix_ms());
+        let count = count_leases(reclaimer);
         let writes = masters.iter().map(async |master| {
-            if let Ok(true) = counts.write_lease_count(&service, master.keys.first_slot(), &name, leases).await {
+            if let Ok(true) = counts.write_lease_count(&service, master.keys.first_slot(), &name, count).await {
                 state.rounds_announced.send_replace(());
             }
         });
@@ -37,11 +37,22 @@ pub async fn write_lease_counts(reclaimer: &Reclaimer, router: &Rc<Router>) {
     }
 }
 
-pub(super) fn held_leases(store: &Store, now_unix_ms: u64) -> HeldLeases {
-    let now = store.leases().now();
-    let totals = store.leases().ledgers().iter().map(|ledger| ledger.lock().lease_totals());
-    totals.filter(|(_, until)| *until > now).fold(HeldLeases::default(), |all, (count, until)| HeldLeases {
-        count: all.count + count as u64,
-        until_unix_ms: all.until_unix_ms.max(now_unix_ms + until.micros_since(now).div_ceil(1000)),
-    })
+pub(super) fn count_leases(Reclaimer { store, clock, names, .. }: &Reclaimer) -> LeaseCount {
+    let (now, now_unix_ms) = (store.leases().now(), clock.now_unix_ms());
+    let mut held = LeaseTotals::default();
+    let mut unnamed = LeaseTotals::default();
+    for ledger in store.leases().ledgers() {
+        let mut ledger = ledger.lock();
+        held = held.plus(Some(ledger.lease_totals()).filter(|totals| totals.until > now).unwrap_or_default());
+        unnamed = unnamed.plus(ledger.unnamed_totals(now));
+    }
+    let status = names.status.borrow();
+    if status.unstored_count > 0 {
+        unnamed = LeaseTotals { count: held.count.min(unnamed.count + status.unstored_count), ..held };
+    }
+    let to_unix = |LeaseTotals { count, until, .. }| match until > now {
+        true => HeldLeases { count, until_unix_ms: now_unix_ms + until.micros_since(now).div_ceil(1000) },
+        false => HeldLeases::default(),
+    };
+    LeaseCount { at: now, leases: to_unix(held), unnamed: to_unix(unnamed), name_count: status.name_count() }
 }

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::format_4::answers::{KnownLosses, RPC_LOST_SLOTS};
+use super::format_4::records::InheritedRecords;
+use super::takeover_requests::{RPC_TAKE_OVER, TakeoverRequests};
 use crate::peers::{
     Membership, PeerRpc, RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, encode_number, parse_number, run_name,
 };
@@ -34,6 +36,7 @@ pub struct ReclaimPeers {
     reclaim: Arc<ReclaimState>,
     wait_queues: Arc<WaitQueues>,
     pub(super) known_losses: KnownLosses,
+    pub(super) takeover_requests: TakeoverRequests,
 }
 
 impl ReclaimPeers {
@@ -44,7 +47,15 @@ impl ReclaimPeers {
         reclaim: Arc<ReclaimState>,
         wait_queues: Arc<WaitQueues>,
     ) -> Self {
-        ReclaimPeers { store, membership, rpc, reclaim, wait_queues, known_losses: KnownLosses::default() }
+        ReclaimPeers {
+            store,
+            membership,
+            rpc,
+            reclaim,
+            wait_queues,
+            known_losses: KnownLosses::default(),
+            takeover_requests: TakeoverRequests::default(),
+        }
     }
 
     /// The name of this run of the node in rosters.
@@ -167,7 +178,16 @@ impl ReclaimPeers {
             RPC_LOST_SLOTS => {
                 self.known_losses.answer(&origin.router.cluster_state()?.slots, self.store.leases(), &request.args)
             }
-            _ => None,
+            RPC_TAKE_OVER => {
+                let run_id = self.membership.roster().peers().get(origin.sender_id).map(|peer| peer.run_id);
+                let run_id = run_id.filter(|_| self.store.leases().gate().is_some() && !self.is_stopping());
+                Some(
+                    self.takeover_requests
+                        .answer(run_id.map(|run_id| run_name(origin.sender_id, run_id)), &request.args),
+                )
+            }
+            _ => InheritedRecords { store: &self.store, reclaim: &self.reclaim, wait_queues: &self.wait_queues }
+                .answer_peer_rpc(request, origin),
         }
     }
 }

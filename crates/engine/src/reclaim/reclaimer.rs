@@ -9,6 +9,7 @@ use lockgate_telemetry::events::EventHub;
 use lockgate_upstream::confirmation::MasterConfirmation;
 
 use super::messages::ReclaimPeers;
+use super::name_requests::NameRequests;
 use super::strict::Registrars;
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
@@ -33,6 +34,7 @@ pub struct Reclaimer {
     pub events: Arc<EventHub>,
     pub master_confirmation: Arc<MasterConfirmation>,
     pub registrars: Registrars,
+    pub names: NameRequests,
 }
 
 impl Reclaimer {

@@ -29,7 +29,8 @@ enum Task {
     Adoption,
     DetectionByWaiters,
     LeaseCounts,
-    DepartedNodes,
+    StoredNames,
+    Takeover,
     SetLocks,
     Freezes,
     Pollers,
@@ -43,12 +44,13 @@ enum Task {
 }
 
 /// The tasks other than the watch link, with the names that they have in the log.
-const TASKS: [(Task, &str); 15] = [
+const TASKS: [(Task, &str); 16] = [
     (Task::Detection, "detection"),
     (Task::Adoption, "adoption"),
     (Task::DetectionByWaiters, "detection by waiters"),
     (Task::LeaseCounts, "lease counts"),
-    (Task::DepartedNodes, "departed nodes"),
+    (Task::StoredNames, "stored names"),
+    (Task::Takeover, "takeover"),
     (Task::SetLocks, "set locks"),
     (Task::Freezes, "freezes"),
     (Task::Pollers, "pollers"),
@@ -102,7 +104,8 @@ impl LockService {
                 detect_by_waiters(&self.state.detection_table, &self.libraries.learner, router).await
             }
             Task::LeaseCounts => reclaim::write_lease_counts(&self.node.reclaimer, router).await,
-            Task::DepartedNodes => reclaim::DepartedNodes::new(&self.node.reclaimer, router).run().await,
+            Task::StoredNames => reclaim::NameWriter::new(&self.node.reclaimer, router).run().await,
+            Task::Takeover => reclaim::take_over_leases(&self.node.reclaimer, router).await,
             Task::SetLocks => reclaim::adopt_set_locks(&self.node.reclaimer, router).await,
             Task::Freezes => {
                 FreezeFollower {
@@ -119,14 +122,8 @@ impl LockService {
             Task::Pollers => self.libraries.fair.sweep().await,
             Task::Reclaim => reclaim::follow_masters(&self.node.reclaimer, router).await,
             Task::LeaseChecks => {
-                reclaim::maintain_registry(
-                    &self.state.store,
-                    &self.state.reclaim,
-                    &self.state.holds,
-                    &self.state.clock,
-                    router,
-                )
-                .await
+                let state = &self.state;
+                reclaim::maintain_registry(&state.store, &state.reclaim, &state.holds, &state.clock, router).await
             }
             Task::Housekeeping => self.node.leadership.run_election_and_cleanup(router).await,
             Task::Deadlocks => self.search_for_deadlocks(router).await,
@@ -261,7 +258,6 @@ impl LockService {
             .or_else(|| state.deletions.answer_peer_rpc(request))
             .or_else(|| queries.directory.answer_peer_rpc(request, origin))
             .or_else(|| answer_freeze_rpc(&state.store, request))
-            .or_else(|| node.ledger_transfer.answer_peer_rpc(request, origin))
             .or_else(|| node.reclaimer.registrars.answer_peer_rpc(state.store.leases().strict_gate(), request, origin))
             .or_else(|| node.leadership.answer_peer_rpc(request))
             .or_else(|| node.peer_config.answer_peer_rpc(request, origin))

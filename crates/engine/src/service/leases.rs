@@ -8,7 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::Instant;
 
 use super::LockService;
-use crate::reclaim::LeaseHandOver;
+use crate::reclaim::OrderlyStop;
 use lockgate_core::domain::LockKey;
 use lockgate_store::StoreError;
 use lockgate_store::reclaim::Access;
@@ -44,7 +44,7 @@ impl LockService {
         })
     }
 
-    /// Passes this node's leases to a peer, waits briefly until replicas have them, and leaves the masters' rosters.
+    /// Has a peer take over this node's leases, waits briefly until replicas have them, and leaves the masters' rosters.
     pub fn hand_over_leases<'a>(&'a self, router: &'a Rc<Router>) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
             let outage_deadline = Instant::now() + OUTAGE_TIMEOUT;
@@ -53,16 +53,8 @@ impl LockService {
                     "stopping before some locks of closed connections are released; they last until their leases end"
                 );
             }
-            let hand_over = LeaseHandOver {
-                settings: &self.state.settings,
-                store: &self.state.store,
-                membership: &self.state.membership,
-                clock: &self.state.clock,
-                peers: &self.node.peers,
-                transfer: &self.node.ledger_transfer,
-                directory: &self.queries.directory,
-            };
-            hand_over.run(router, outage_deadline).await;
+            let stop = OrderlyStop { reclaimer: &self.node.reclaimer, router, directory: &self.queries.directory };
+            stop.run(outage_deadline).await;
         })
     }
 

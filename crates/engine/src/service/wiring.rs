@@ -32,7 +32,7 @@ use crate::peers::{
 use crate::query::{HistoryQuery, LocalWaiters, LockDirectory, LockListing, LockScanner, WaiterCommands, WaiterCounts};
 use crate::queue_driver::{PeerNotices, QueueDriver};
 use crate::quorum::QuorumWrites;
-use crate::reclaim::{LedgerTransfer, ReclaimPeers, Reclaimer, Registrars};
+use crate::reclaim::{NameRequests, ReclaimPeers, Reclaimer, Registrars};
 use crate::reclaim_state::ReclaimState;
 use crate::renewal::Renewals;
 use crate::settings::{LockKeyRules, LockSettings};
@@ -560,7 +560,6 @@ pub(super) struct Node {
     pub cleanup: Arc<DeadNodeCleanup>,
     pub leadership: Arc<Leadership>,
     pub peer_config: Arc<PeerConfigSync>,
-    pub ledger_transfer: LedgerTransfer,
     pub peers: Arc<ReclaimPeers>,
     pub reclaimer: Arc<Reclaimer>,
 }
@@ -601,13 +600,6 @@ impl Node {
             cleanup.clone(),
         ));
         let peer_config = Arc::new(PeerConfigSync::new(state.clock.clone(), state.events.clone(), state.rpc.clone()));
-        let ledger_transfer = LedgerTransfer {
-            store: state.store.clone(),
-            membership: state.membership.clone(),
-            rpc: state.rpc.clone(),
-            reclaim: state.reclaim.clone(),
-            wait_queues: state.wait_queues.clone(),
-        };
         let peers = Arc::new(ReclaimPeers::new(
             state.store.clone(),
             state.membership.clone(),
@@ -627,7 +619,8 @@ impl Node {
             events: state.events.clone(),
             master_confirmation: state.master_confirmation.clone(),
             registrars: Registrars::new(&state.settings, &peers.own_name()),
+            names: NameRequests::default(),
         });
-        Node { status, upstream_health, cleanup, leadership, peer_config, ledger_transfer, peers, reclaimer }
+        Node { status, upstream_health, cleanup, leadership, peer_config, peers, reclaimer }
     }
 }

@@ -187,7 +187,7 @@ impl WatchLinkDriver {
             self.users.probes.check_master_role(link);
         }
         self.users.key_tracking.send_key_reads(link);
-        // The successor checks the leases that it gets. Checks here would only delay the messages that carry them.
+        // The successor checks the leases that it gets. Checks here would only delay its reads and its answers.
         if !self.membership.is_handing_over() {
             self.users.key_tracking.send_lease_checks(link);
         }

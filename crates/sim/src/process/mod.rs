@@ -31,6 +31,7 @@ mod scripted;
 mod seeds;
 mod strict;
 mod stuck_locks;
+mod takeovers;
 mod twin;
 
 use std::cell::{Cell, RefCell};

@@ -7,7 +7,8 @@ mod observe;
 mod read;
 mod set_locks;
 mod steps;
-mod stored_leases;
+mod stored_names;
+mod takeover;
 mod trailing_reads;
 
 pub use crate::scripted::runner::Access;
@@ -18,7 +19,7 @@ pub use observe::ReclaimStore;
 pub(crate) use read::{KeyContent, KeyReader};
 pub use set_locks::Replacement;
 pub use steps::StepOutcome;
-pub use stored_leases::StoredLeases;
+pub use stored_names::{StoredNames, read_roster};
 pub(crate) use trailing_reads::{
     ReadFailure, ReadOutcome, ReadRequest, can_read_by_commands, finish_reads_of, read_behind,
 };

@@ -13,7 +13,7 @@ use crate::plain::call;
 use crate::reply::Reply;
 use crate::scripted::runner::{Access, ScriptRunner};
 use lockgate_core::domain::LockKey;
-use lockgate_core::reclaim::{HeldLeases, KeyState, LeaseCount, NodeRecord, Origin, Snapshot};
+use lockgate_core::reclaim::{KeyState, LeaseCount, NodeRecord, Origin, Snapshot};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{Admission, Caller};
 use lockgate_upstream::cluster::slot::Slot;
@@ -122,14 +122,14 @@ impl ReclaimStore<'_> {
         caller: &LinkCaller,
         first_slot: Option<Slot>,
         node: &str,
-        leases: HeldLeases,
+        count: LeaseCount,
     ) -> Result<bool> {
         let [roster, _] = companion::roster_keys(first_slot);
         let caller = self.runner.pin_to_identified_master(caller, &roster).await?;
         if self.open_epoch(&caller, &roster).is_none() {
             return Ok(false);
         }
-        let (field, value) = LeaseCount { at: self.runner.leases.now(), leases }.encode(node);
+        let (field, value) = (LeaseCount::field(node), count.encode());
         let is_new_field =
             call(&caller, &[b"HSET", &roster, field.as_bytes(), value.as_bytes()]).await?.as_integer()? == 1;
         let record_field = NodeRecord::field(node);

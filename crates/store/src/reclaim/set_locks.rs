@@ -19,7 +19,7 @@ use crate::scan::{KeySelection, MAX_SCAN_COUNT, ScanRequest};
 use crate::script::{self, ScriptArgs};
 
 /// Each value can have a megabyte.
-const KEYS_PER_SCRIPT_MAX: usize = 16;
+pub(super) const KEYS_PER_SCRIPT_MAX: usize = 16;
 const PAUSE_BETWEEN_PAGES: Duration = Duration::from_millis(2);
 
 /// A holder's repeated `SET`.

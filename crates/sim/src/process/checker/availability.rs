@@ -17,6 +17,11 @@ const REPORT_TRIPS: u64 = 8;
 const SCRIPT_TRIPS: u64 = 4;
 /// The time within which a node learns of an end that bypassed it.
 const CONTACT_US: u64 = 2_000_000;
+/// The time within which a node stores the name of a lease.
+const NAMING_US: u64 = 2_000_000;
+/// The time within which a node that is running finds that a peer has crashed, and the one-way trips that it needs to take over.
+const DETECTION_US: u64 = 4_000_000;
+const TAKEOVER_TRIPS: u64 = 40;
 
 #[derive(Debug)]
 struct Run {
@@ -275,6 +280,29 @@ impl Availability {
             .or_else(|| heirs.iter().find_map(|heir| self.lease_limit(*heir, stopped_us, at_us)))
     }
 
+    /// Like [`Self::lease_limit`], for a hold that the node has had since `held_us`. If it crashes, a peer takes over the holds that it has named.
+    pub fn hold_limit(&self, run: RunId, held_us: u64, known_us: u64, at_us: u64) -> Option<Limit> {
+        let limit = self.lease_limit(run, known_us, at_us);
+        let crashed_us = self.stop_before_recovery(run, known_us, at_us).filter(|_| !self.is_stopped_in_order(run));
+        let Some(crashed_us) = crashed_us.filter(|crashed_us| held_us + NAMING_US <= *crashed_us) else { return limit };
+        let calm_from_us = crashed_us.saturating_sub(NAMING_US + self.recovery_us());
+        let taken_us = crashed_us + DETECTION_US + TAKEOVER_TRIPS * self.max_latency_us;
+        let is_survivor = |peer: &RunId| {
+            self.runs[*peer].started_us <= taken_us
+                && self.runs[*peer].stopped_us.is_none_or(|at_us| at_us >= crashed_us)
+        };
+        let survivors: Vec<RunId> = (0..self.runs.len()).filter(|peer| *peer != run).filter(is_survivor).collect();
+        let is_taken_over = taken_us <= at_us
+            && self.is_undisturbed(run, calm_from_us, crashed_us - 1)
+            && survivors.iter().any(|peer| self.runs[*peer].started_us <= calm_from_us)
+            && survivors.iter().all(|peer| self.is_undisturbed(*peer, crashed_us, taken_us));
+        if !is_taken_over {
+            return limit;
+        }
+        let earlier_limit = self.lateness(run, known_us, crashed_us);
+        earlier_limit.or_else(|| survivors.iter().find_map(|peer| self.lease_limit(*peer, taken_us, at_us)))
+    }
+
     /// Whether what the node knew at `known_us` must have reached every master that it has had until `at_us`.
     pub fn is_in_time(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
         self.stop_before_recovery(run, known_us, at_us).is_none() && self.lateness(run, known_us, at_us).is_none()
@@ -433,4 +461,21 @@ fn a_node_is_uninformed_only_from_a_fence_jump_in_its_outage_until_it_has_reconn
     nodes.on_fence_jump(40_000);
     assert!(nodes.has_uninformed_node(60_000));
     assert!(!nodes.has_uninformed_node(60_000 + RECONNECT_US));
+}
+
+#[test]
+fn a_crash_excuses_only_a_young_hold_or_an_early_failover() {
+    const SECOND_US: u64 = 1_000_000;
+    let limit = |held_s: u64, failover_s: u64| {
+        let mut nodes = Availability::new(0);
+        (0..2).for_each(|node_index| nodes.on_started(node_index, 0));
+        nodes.on_stopped(0, false, 20 * SECOND_US);
+        nodes.on_failover_begun(true, failover_s * SECOND_US);
+        nodes.on_failover_completed(failover_s * SECOND_US);
+        nodes.hold_limit(0, held_s * SECOND_US, 19 * SECOND_US, 40 * SECOND_US)
+    };
+    assert_eq!(
+        [limit(18, 25), limit(19, 25), limit(18, 23)],
+        [None, Some(Limit::NodeCrashed), Some(Limit::NodeCrashed)]
+    );
 }

@@ -257,7 +257,14 @@ impl Checker {
         } else if !self.is_intercepted(key, &hold.hold_id) {
             Some(Limit::NoRule)
         } else {
-            hold.forfeited.or_else(|| self.availability.lease_limit(lease.run, lease.written_us, at_us))
+            let mut versions = self.locks.get(key).into_iter().flat_map(|lock| &lock.history);
+            let first = versions.find(|version| {
+                version.since_us >= hold.first_written_us
+                    && version.writer == Writer::Node(lease.run)
+                    && version.is_hold(&hold.hold_id)
+            });
+            let held_us = first.map_or(lease.written_us, |version| version.since_us);
+            hold.forfeited.or_else(|| self.availability.hold_limit(lease.run, held_us, lease.written_us, at_us))
         }
     }
 

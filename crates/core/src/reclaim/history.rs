@@ -1,0 +1,158 @@
+//! What a ledger knows of a key that no read of the master shows: which of its holds have ended, and whether it is a lock. A node that
+//! stops stores that beside each name. Numbers mean the same on every node, so the successor keeps them as they are.
+
+use super::entry::{Entry, Role};
+use super::ledger::{Ledger, token_hashes};
+use super::record::{KeyState, Origin, PEER_RETENTION_MS, Record};
+use super::released::ReleasedToken;
+use super::stored_names::StoredName;
+use crate::domain::{LockKey, MonotonicTime};
+use crate::value::MAX_FENCE;
+
+/// A lease with less time left may have run out when the successor reads it.
+const ENDING_MS: u64 = 1000;
+
+/// The numbers are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LastState {
+    Ended = 0,
+    Unclaimed = 1,
+    Lock = 2,
+    /// It is a lock only if a peer has extended that hold.
+    Expired = 3,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyHistory {
+    state: LastState,
+    number: u64,
+    absent_at: u64,
+    released_fence: u64,
+    has_released_token: bool,
+    keep_ms: u64,
+    /// The value of a `LOCK.*` hold that has ended still shows its fence and mode.
+    ended_hold: Vec<u8>,
+}
+
+impl KeyHistory {
+    pub(super) fn of(entry: &Entry, keeps_expired: bool, now: MonotonicTime) -> KeyHistory {
+        let state = match entry.role {
+            Role::Unclaimed if entry.until > now => LastState::Unclaimed,
+            Role::Absent | Role::Unclaimed => LastState::Ended,
+            // A peer may have overwritten a library's lock before it ran out.
+            Role::Lock if entry.until > now || (keeps_expired && entry.fence() == 0) => LastState::Lock,
+            Role::Lock => LastState::Expired,
+        };
+        let has_ended_hold = entry.fence() > 0 && (entry.role == Role::Absent || is_ending(entry, now));
+        // The earlier holds had ended before this one was granted.
+        let earlier_fence = if is_ending(entry, now) { entry.fence().saturating_sub(1) } else { 0 };
+        KeyHistory {
+            state,
+            number: entry.number,
+            absent_at: entry.absent_at,
+            released_fence: entry.released_fence.max(earlier_fence),
+            has_released_token: entry.has_released_token || ends_early(entry, now),
+            keep_ms: entry.keep_until().micros_since(now) / 1000,
+            ended_hold: if has_ended_hold { entry.value().to_vec() } else { Vec::new() },
+        }
+    }
+
+    pub(super) fn encode(&self, bytes: &mut Vec<u8>) {
+        bytes.extend([self.state as u8, self.has_released_token.into()]);
+        for word in [self.number, self.absent_at, self.released_fence, self.keep_ms, self.ended_hold.len() as u64] {
+            bytes.extend(word.to_le_bytes());
+        }
+        bytes.extend_from_slice(&self.ended_hold);
+    }
+
+    pub(super) fn decode(bytes: &mut &[u8]) -> Option<KeyHistory> {
+        let (&[state, has_released_token], rest) = bytes.split_first_chunk()?;
+        let states = [LastState::Ended, LastState::Unclaimed, LastState::Lock, LastState::Expired];
+        let (words, rest) = rest.split_first_chunk::<40>()?;
+        let words: [u64; 5] = words.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
+        let [number, absent_at, released_fence, keep_ms, hold_len] = words;
+        let ended_hold;
+        (ended_hold, *bytes) = rest.split_at_checked(usize::try_from(hold_len).ok()?)?;
+        let history = KeyHistory {
+            state: *states.get(usize::from(state))?,
+            number,
+            absent_at,
+            released_fence,
+            has_released_token: has_released_token == 1,
+            keep_ms,
+            ended_hold: ended_hold.to_vec(),
+        };
+        (words.iter().all(|word| *word <= MAX_FENCE) && absent_at <= number).then_some(history)
+    }
+
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+}
+
+fn is_ending(entry: &Entry, now: MonotonicTime) -> bool {
+    entry.is_lease() && entry.until <= now.plus_ms(ENDING_MS)
+}
+
+/// Whether the lease was shortened and is about to run out. That counts as a release, because older data has the longer one.
+fn ends_early(entry: &Entry, now: MonotonicTime) -> bool {
+    is_ending(entry, now) && !entry.is_outranked && entry.keep_until() > entry.until.max(now).plus_ms(ENDING_MS)
+}
+
+impl StoredName {
+    /// Whether the key may exist, so that a successor has to read it.
+    pub fn needs_read(&self) -> bool {
+        self.history.as_ref().is_none_or(|history| history.state != LastState::Ended)
+    }
+
+    /// How a successor records the `state` that it has read. `None` if the state that the name stands for has ended. A name `is_current`
+    /// while its node runs, and another value of the key is then a change through some other node.
+    pub fn origin_of(&self, state: KeyState<'_>, is_current: bool) -> Option<Origin> {
+        match self.history.as_ref().map(|history| (history.state, history.number)) {
+            _ if state == KeyState::Absent => None,
+            Some((LastState::Unclaimed, _)) => Some(Origin::Write),
+            _ if self.is_held_in(state) => Some(Origin::Take),
+            Some((LastState::Lock, number)) if is_current => Some(Origin::WriteToLock(number)),
+            _ => None,
+        }
+    }
+}
+
+impl Ledger {
+    /// Keeps the ends that another node knew. With `has_ended`, its last state of the key is among them.
+    pub fn inherit_history(&mut self, key: &LockKey, history: &KeyHistory, has_ended: bool, now: MonotonicTime) {
+        let absent_at = if has_ended { history.number } else { history.absent_at };
+        if absent_at > 0 {
+            let record = Record { number: absent_at, position: 0, state: KeyState::Absent, origin: Origin::Write };
+            self.record(key, record, now);
+        }
+        // A lease that is yet to be read may have been longer once, or follow a hold that was released.
+        let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
+        if self.entries[at].role == Role::Absent && self.entries[at].number == history.number {
+            self.update(at, |entry| entry.set_value(&history.ended_hold));
+        }
+        let entry = &mut self.entries[at];
+        entry.released_fence = entry.released_fence.max(history.released_fence);
+        entry.has_released_token |= history.has_released_token;
+        entry.keep_for(now.plus_ms(history.keep_ms), now);
+        self.enforce_memory_limit();
+    }
+
+    /// The released tokens, which belong to no key.
+    pub fn encode_released(&self, now: MonotonicTime) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.released.iter().filter(|token| token.until > now).for_each(|token| token.encode(&mut bytes, now));
+        for (_, entry) in self.entries.iter().filter(|(_, entry)| ends_early(entry, now)) {
+            let until = entry.keep_until().max(now.plus_ms(PEER_RETENTION_MS));
+            for hash in token_hashes(entry) {
+                ReleasedToken { hash, number: entry.number, until }.encode(&mut bytes, now);
+            }
+        }
+        bytes
+    }
+
+    /// Keeps the tokens from [`Self::encode_released`]. A recovery looks for a token in all ledgers, so any of them can.
+    pub fn inherit_released(&mut self, encoded: &[u8], now: MonotonicTime) {
+        ReleasedToken::decode_all(encoded, now).for_each(|token| self.push_released(token));
+    }
+}

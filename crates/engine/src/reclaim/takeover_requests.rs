@@ -1,0 +1,131 @@
+//! The message with which a node that stops has a peer take over its lists at once. The peer answers each repeat with how far it is.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::successor::{ListVersions, Successor};
+use crate::peers::{PeerRpc, RpcArgs, RpcRequest, encode_number, parse_number};
+use lockgate_store::StoreError;
+use lockgate_upstream::cluster::slot::Slot;
+
+/// Has 1 if the lists have all names of the sender, and then each list's slot (empty outside a cluster) and version. The response is an
+/// [`Answer`].
+pub(super) const RPC_TAKE_OVER: &str = "take_over";
+/// The first format that knows that message.
+pub(super) const TAKEOVER_FORMAT: u64 = 5;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const REQUESTS_MAX: usize = 256;
+
+/// The numbers are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Answer {
+    Refused = 0,
+    Working = 1,
+    /// The peer's ledger has the leases. It could not store their names, so the lists have to stay.
+    Entered = 2,
+    /// The peer's own lists have them too.
+    Stored = 3,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Request {
+    pub is_complete: bool,
+    pub versions: ListVersions,
+}
+
+impl Request {
+    /// Returns `None` if `peer` does not answer.
+    pub async fn send(&self, rpc: &PeerRpc, peer: &Arc<str>) -> Option<Answer> {
+        let mut args = vec![encode_number(u8::from(self.is_complete))];
+        for (slot, version) in &self.versions {
+            args.extend([slot.map(|slot| encode_number(slot.number())).unwrap_or_default(), encode_number(version)]);
+        }
+        let responses =
+            rpc.query_nodes(RESPONSE_TIMEOUT, vec![peer.clone()], &RpcRequest::new(RPC_TAKE_OVER, args)).await;
+        let answer = [Answer::Working, Answer::Entered, Answer::Stored]
+            .into_iter()
+            .find(|answer| *answer as u64 == responses.sum_counts());
+        responses.silent_peers.is_empty().then_some(answer.unwrap_or(Answer::Refused))
+    }
+
+    fn parse(args: &[Vec<u8>]) -> Option<Request> {
+        let (is_complete, lists) = args.split_first()?;
+        let parse_list = |[slot, version]: &[Vec<u8>; 2]| {
+            Some((parse_number(slot).and_then(Slot::from_number), parse_number(version)?))
+        };
+        Some(Request {
+            is_complete: is_complete == b"1",
+            versions: lists.as_chunks().0.iter().map(parse_list).collect::<Option<_>>()?,
+        })
+    }
+}
+
+/// The latest request of each node that is stopping, by its name in rosters.
+#[derive(Default)]
+pub(super) struct TakeoverRequests {
+    requests: Mutex<VecDeque<(String, Request, Answer)>>,
+    arrived: Notify,
+}
+
+impl TakeoverRequests {
+    /// `node` is `None` if this node takes over nothing.
+    pub fn answer(&self, node: Option<String>, args: &[Vec<u8>]) -> RpcArgs {
+        let answer =
+            node.zip(Request::parse(args)).map_or(Answer::Refused, |(node, request)| self.enter(node, request));
+        vec![encode_number(answer as u8)]
+    }
+
+    fn enter(&self, node: String, request: Request) -> Answer {
+        let mut requests = self.requests.lock();
+        if let Some((.., answer)) = requests.iter().find(|known| known.0 == node && known.1 == request) {
+            return *answer;
+        }
+        requests.retain(|known| known.0 != node);
+        requests.truncate(REQUESTS_MAX);
+        requests.push_front((node, request, Answer::Working));
+        self.arrived.notify_one();
+        Answer::Working
+    }
+
+    pub fn is_working_for(&self, node: &str) -> bool {
+        self.requests.lock().iter().any(|known| known.0 == node && known.2 == Answer::Working)
+    }
+
+    pub async fn serve(&self, successor: &Successor<'_>) {
+        loop {
+            let oldest = self.requests.lock().iter().rfind(|known| known.2 == Answer::Working).cloned();
+            let Some((node, request, _)) = oldest else {
+                self.arrived.notified().await;
+                continue;
+            };
+            let outcome = take_over(successor, &node, &request).await;
+            let mut requests = self.requests.lock();
+            let Some(at) = requests.iter().position(|known| known.0 == node && known.1 == request) else { continue };
+            match outcome {
+                Ok(answer) => requests[at].2 = answer,
+                Err(error) if error.is_permanent_refusal() && !error.is_caused_by_move() => {
+                    requests[at].2 = Answer::Refused
+                }
+                // The next repeat begins again.
+                Err(_) => _ = requests.remove(at),
+            }
+        }
+    }
+}
+
+async fn take_over(successor: &Successor<'_>, node: &str, request: &Request) -> Result<Answer, StoreError> {
+    let lists = successor.read_lists(node, &request.versions).await?;
+    let listed_count: u64 =
+        lists.iter().filter_map(|(_, list)| list.entry.as_ref()).map(|entry| entry.name_count).sum();
+    if successor.enter(node, &lists, true).await? < listed_count || successor.reclaimer.peers.is_stopping() {
+        return Ok(Answer::Refused);
+    }
+    if request.is_complete && successor.has_kept_all() {
+        successor.reclaimer.state.mark_taken_over(node);
+    }
+    Ok(if lists.is_empty() || successor.store_own_names().await { Answer::Stored } else { Answer::Entered })
+}
