@@ -13,6 +13,7 @@ use super::reclaimer::Reclaimer;
 use super::records::highest_numbers;
 use super::takeover_requests::{Answer, Request, TAKEOVER_FORMAT};
 use crate::query::LockDirectory;
+use lockgate_core::reclaim::strict::Departure;
 use lockgate_core::reclaim::{HeldLeases, LeaseCount, ListDetail, ListEntry, ListState, Unprotected};
 use lockgate_store::reclaim::{Access, MasterConnection, NotesChange, StoredNames};
 use lockgate_store::{StoreError, companion};
@@ -56,9 +57,11 @@ impl OrderlyStop<'_> {
         let deadline = if has_leases { deadline.max(outage_deadline) } else { deadline };
 
         let are_all_stored = self.store_all_names(has_leases, deadline).await;
-        // No lock is granted any more, and no peer has been asked yet.
         let answer = if leases.is_empty() { Answer::Stored } else { self.ask_peers_until(deadline).await };
-
+        if are_all_stored {
+            let departure = if has_leases && answer == Answer::Refused { Departure::Stopped } else { Departure::Left };
+            self.reclaimer.report_departure(self.router, departure).await;
+        }
         self.leave(gate, answer, are_all_stored).await;
     }
 

@@ -105,7 +105,6 @@ impl Reclaimer {
     }
 
     /// Tells the masters and the other nodes how far this node's stop has come, so that a later failover does not miss it.
-    #[expect(dead_code, reason = "the orderly stop calls it next")]
     pub(super) async fn report_departure(&self, router: &Router, departure: Departure) {
         let Some(gate) = self.store.leases().strict_gate() else { return };
         self.registrars.state.lock().departure = Some(departure);
@@ -150,8 +149,7 @@ impl GrantorNode for Reclaimer {
     }
 
     fn has_taken_over(&self, node: &str) -> bool {
-        let _ = node;
-        false
+        self.state.has_taken_over(node)
     }
 
     fn departure(&self) -> Option<Departure> {
