@@ -49,7 +49,10 @@ fn a_key_without_effect_gets_a_warning() {
             "upstream = 'redis-quorum://a,b,c'\nfailover.memory = '1gb'",
             "failover.memory: has no effect because a quorum",
         ),
-        ("upstream = 'redis-quorum://a,b,c'\nfailover.strict = true", "failover.strict: has no effect because a quorum"),
+        (
+            "upstream = 'redis-quorum://a,b,c'\nfailover.strict = true",
+            "failover.strict: has no effect because a quorum",
+        ),
     ] {
         let warnings = file(text).load().warnings;
         assert!(matches!(&warnings[..], [only] if only.contains(warning)), "{warnings:?}");

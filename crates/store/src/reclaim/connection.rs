@@ -31,7 +31,10 @@ static ROSTER_SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("roste
 #[derive(Debug, Clone, Copy)]
 pub enum NotesChange<'a> {
     None,
-    Post { node: &'a str, notes: &'a [u8] },
+    Post {
+        node: &'a str,
+        notes: &'a [u8],
+    },
     DeleteAll,
     /// Like `None`, and the edits apply on a master that is at `maxmemory` too.
     NoneIgnoringMaxmemory,

@@ -13,6 +13,8 @@ pub trait GrantorNode {
     fn now(&self) -> MonotonicTime;
     /// The longest `LOCK.*` lease that the settings allow.
     fn lease_max_ms(&self) -> u64;
+    /// None of this node's leases has more time left.
+    fn longest_lease_left_ms(&self) -> u64;
     fn host(&self) -> &str;
     /// Whether the process of `node`, which ran on `host`, is known to have ended.
     fn has_ended(&self, node: &str, host: &str) -> bool;
@@ -104,8 +106,15 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         if !is_needed && self.plan.edits.is_empty() && refresh_at.is_some_and(|at| self.node.now() < at) {
             return Plan { departure: self.plan.departure, ..Plan::default() };
         }
-        let (beat, host) = (own.map_or(0, |own| own.beat.wrapping_add(1)), self.node.host().to_owned());
-        let entry = Grantor { standing, beat, lease_max_ms: self.state.lease_max_ms(self.node), host };
+        let refreshed_unix_ms =
+            own.map_or(0, |own| own.refreshed_unix_ms.saturating_add(1)).max(self.master.clock.unix_ms);
+        let lease_max_ms = match standing {
+            Standing::Stopped | Standing::Left => {
+                self.state.lease_max_ms(self.node).min(self.node.longest_lease_left_ms())
+            }
+            _ => self.state.lease_max_ms(self.node),
+        };
+        let entry = Grantor { standing, refreshed_unix_ms, lease_max_ms, host: self.node.host().to_owned() };
         self.set(self.state.name(), Some(&entry));
         Plan { standing: Some(standing), ..self.plan }
     }
@@ -191,7 +200,11 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
                 Standing::Stopped | Standing::Expected if self.node.has_taken_over(node) => {
                     self.set(node, Some(&Grantor { standing: Standing::Left, ..observed.grantor.clone() }));
                 }
-                Standing::Stopped if !observed.is_unchanged_for(observed.grantor.lease_max_ms) => {}
+                Standing::Stopped if self.master.clock.unix_ms <= observed.grantor.leases_end_unix_ms() => {}
+                Standing::Stopped => self.set(
+                    node,
+                    Some(&Grantor { standing: Standing::Left, lease_max_ms: 0, ..observed.grantor.clone() }),
+                ),
                 Standing::Admitted | Standing::Expected if is_silent => {
                     lease_max_ms = lease_max_ms.max(observed.grantor.lease_max_ms);
                     self.set(node, None);

@@ -37,8 +37,8 @@ const STANDING_NAMES: [(Standing, &str); 5] = [
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Grantor {
     pub standing: Standing,
-    /// Changes with each refresh.
-    pub beat: u64,
+    /// By the master's clock. It rises with each refresh, also if that clock does not.
+    pub refreshed_unix_ms: u64,
     /// None of its `LOCK.*` leases has more time left than this.
     pub lease_max_ms: u64,
     /// The host on which other nodes can check whether its process has ended; may be empty.
@@ -63,12 +63,17 @@ pub(super) struct Register {
 }
 
 impl Grantor {
+    /// When all its leases have ended, if it has granted none since its last refresh.
+    pub fn leases_end_unix_ms(&self) -> u64 {
+        self.refreshed_unix_ms.saturating_add(self.lease_max_ms)
+    }
+
     fn parse(text: &str) -> Option<Grantor> {
         let mut words = text.splitn(4, ' ');
         let name = words.next()?;
         let standing = STANDING_NAMES.iter().find(|(_, known)| *known == name)?.0;
-        let (beat, lease_max_ms) = (words.next()?.parse().ok()?, parse_length(words.next()?)?);
-        Some(Grantor { standing, beat, lease_max_ms, host: words.next()?.to_owned() })
+        let (refreshed_unix_ms, lease_max_ms) = (words.next()?.parse().ok()?, parse_length(words.next()?)?);
+        Some(Grantor { standing, refreshed_unix_ms, lease_max_ms, host: words.next()?.to_owned() })
     }
 }
 
@@ -138,8 +143,8 @@ impl Register {
     }
 
     pub fn set_grantor(&self, node: &str, grantor: Option<&Grantor>) -> RosterEdit {
-        let encode = |Grantor { standing, beat, lease_max_ms, host }: &Grantor| {
-            format!("{} {} {beat} {lease_max_ms} {host}", self.tag, STANDING_NAMES[*standing as usize].1)
+        let encode = |Grantor { standing, refreshed_unix_ms, lease_max_ms, host }: &Grantor| {
+            format!("{} {} {refreshed_unix_ms} {lease_max_ms} {host}", self.tag, STANDING_NAMES[*standing as usize].1)
         };
         self.roster.edit(&format!("{GRANTOR_FIELD_PREFIX}{node}"), grantor.map(encode).unwrap_or_default())
     }

@@ -24,6 +24,10 @@ impl GrantorNode for Facts {
         self.max_ttl_ms
     }
 
+    fn longest_lease_left_ms(&self) -> u64 {
+        self.max_ttl_ms
+    }
+
     fn host(&self) -> &'static str {
         "a host"
     }
@@ -205,6 +209,21 @@ fn a_node_that_has_left_is_not_missed_and_its_longer_leases_count_for_the_others
     deployment.nodes.remove("b");
     deployment.restart_master();
     assert_guard(deployment.wait_ms("a"), 3 * MAX_TTL_MS - 2 * TICK_MS);
+}
+
+#[test]
+fn a_node_that_has_stopped_without_a_successor_is_missed_until_its_leases_have_ended() {
+    for (pause_ms, lease_ms) in [(0, MAX_TTL_MS), (MAX_TTL_MS, 0)] {
+        let mut deployment = Deployment::with_nodes(&["a"]);
+        deployment.node("a").facts.departure = Some(Departure::Stopped);
+        deployment.run_for(TICK_MS);
+        deployment.nodes.remove("a");
+        deployment.run_for(pause_ms);
+        deployment.start("b", MAX_TTL_MS);
+        assert_eq!(deployment.wait_ms("b"), TICK_MS);
+        deployment.restart_master();
+        assert_guard(deployment.wait_ms("b"), lease_ms);
+    }
 }
 
 #[test]

@@ -139,6 +139,10 @@ impl GrantorNode for Reclaimer {
         self.settings.longest_lease_ms()
     }
 
+    fn longest_lease_left_ms(&self) -> u64 {
+        self.store.leases().lease_totals().until.micros_since(self.now()).div_ceil(1000)
+    }
+
     fn host(&self) -> &str {
         if self.registrars.mark.is_some() { &self.settings.host_name } else { "" }
     }

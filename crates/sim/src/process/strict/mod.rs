@@ -27,6 +27,7 @@ const FAULTS_PER_RUN: usize = 3;
 const RECOVERY_TIMEOUT: Duration = Duration::from_millis(MAX_TTL_MS + 20_000);
 /// Without a double failure, they do so well before a guard would have ended.
 const UNGUARDED_TIMEOUT: Duration = Duration::from_millis(MAX_TTL_MS / 2);
+const RECOVERY_END_MS: u64 = 2000;
 const DRAIN_MS: u64 = 200;
 
 struct Run {
@@ -116,6 +117,8 @@ impl Run {
             }
             self.fail_master(rng.u64(..1500), rng).await;
             self.await_grants(UNGUARDED_TIMEOUT).await;
+            // A node that stops in the middle of a recovery is a second failure.
+            ms(RECOVERY_END_MS).await;
         }
         if self.guarded_calls.get() > 0 {
             self.fail("a restart guard has refused a call without a double failure".into());
