@@ -225,7 +225,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The upstream refuses writes and locks (NOREPLICAS): no replica counts for min-replicas-to-write"
+          summary: "The upstream refuses writes and locks (NOREPLICAS): too few replicas count for min-replicas-to-write"
           runbook: docs/runbooks/replication.md
 
       - alert: LockgateAppendOnlyFileFails

@@ -46,7 +46,7 @@ const REDIS_INFO_GAUGES: [GaugeSpec<ServerInfo, u64>; 8] = [
     ("upstream_clients_connected", "Clients connected to the master", |info| info.clients),
     ("upstream_clients_max", "The master's maxclients", |info| info.max_clients),
     ("upstream_replicas_connected", "Replicas connected to the master", |info| info.replicas),
-    ("upstream_min_replicas_ok", "0 if no replica counts for min-replicas-to-write", |info| {
+    ("upstream_min_replicas_ok", "0 if too few replicas count for min-replicas-to-write", |info| {
         (!info.lacks_write_replicas()).into()
     }),
     ("upstream_append_only_file_ok", "0 if the last append-only file write failed", |info| info.aof_write_ok.into()),

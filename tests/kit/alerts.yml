@@ -163,7 +163,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
-              summary: "The upstream refuses writes and locks (NOREPLICAS): no replica counts for min-replicas-to-write"
+              summary: "The upstream refuses writes and locks (NOREPLICAS): too few replicas count for min-replicas-to-write"
               runbook: docs/runbooks/replication.md
       - eval_time: 5m30s
         alertname: LockgateSnapshotFails

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire, eventually, on_each_server};
 
+mod other_connections;
+
 /// A master with two replicas, and a Lockgate in front of it.
 struct ReplicatedFixture {
     master: RedisServer,

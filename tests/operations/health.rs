@@ -77,6 +77,47 @@ fn a_backup_is_not_counted_as_a_replica() {
     await_health(&mut wire, "ok", &[]);
 }
 
+/// Gives `master` one replica, and has it ask for two.
+fn start_one_of_two_replicas(master: &RedisServer) -> RedisServer {
+    let mut direct = master.side_wire();
+    direct.run("CONFIG SET repl-diskless-sync-delay 0");
+    let replica = RedisServer::start_with(master.kind(), &["--replicaof", "127.0.0.1", &master.port().to_string()]);
+    direct.run("CONFIG SET min-replicas-to-write 2");
+    eventually("the replica counts", || direct.run("INFO replication").text().contains("good_slaves:1").then_some(()));
+    replica
+}
+
+on_each_server!(fewer_replicas_than_the_master_needs_for_writes_cost_points: redis_62, redis_70, redis_86, valkey_91);
+fn fewer_replicas_than_the_master_needs_for_writes_cost_points(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server_with(&server, FAST_HEALTH_CHECKS);
+    let _replica = start_one_of_two_replicas(&server);
+    let (mut wire, mut direct) = (lockgate.wire3(), server.side_wire());
+    assert_eq!(await_health(&mut wire, "degraded", &["min_replicas"]), 60);
+    assert!(wire.run("SET k v").is_error("NOREPLICAS"));
+    direct.run("CONFIG SET min-replicas-to-write 1");
+    await_health(&mut wire, "ok", &[]);
+    // Without the setting's value, the refusals show it.
+    direct.run("CONFIG SET min-replicas-to-write 2");
+    direct.run("ACL SETUSER default -config");
+    eventually("CONFIG GET is denied", || (!direct.run("ACL LOG").items().is_empty()).then_some(()));
+    eventually("health has the reason", || {
+        assert!(wire.run("SET k v").is_error("NOREPLICAS"));
+        (health(&mut wire).2 == ["min_replicas"]).then_some(())
+    });
+}
+
+#[test]
+fn a_master_of_a_cluster_with_too_few_replicas_for_writes_costs_points() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let lockgate = Lockgate::serve(&["--upstream", &cluster.url()], Some(FAST_HEALTH_CHECKS));
+    let _replica = start_one_of_two_replicas(&cluster.servers[1]);
+    let mut wire = lockgate.wire3();
+    eventually("health has the reason", || health(&mut wire).2.contains(&"min_replicas".into()).then_some(()));
+    cluster.servers[1].side_wire().run("CONFIG SET min-replicas-to-write 1");
+    await_health(&mut wire, "ok", &[]);
+}
+
 #[test]
 fn a_lost_replica_costs_points() {
     let server = RedisServer::start();

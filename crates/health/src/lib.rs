@@ -54,6 +54,9 @@ const INFO_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// After the upstream's ACL denies a health command, that command pauses for this long, because each denial adds to the ACL LOG.
 const DENIED_COMMAND_BACKOFF_MS: u64 = 600_000;
 
+/// `INFO` says how many replicas count for `min-replicas-to-write`, but not how many are needed.
+pub const MIN_REPLICAS_QUERY: &[&[u8]] = &[b"CONFIG", b"GET", b"min-replicas-to-write"];
+
 /// The health record of one upstream, shared by all threads.
 #[derive(Default)]
 pub struct Health {
@@ -78,6 +81,9 @@ struct InfoPollState {
     last_polled_at: Option<MonotonicTime>,
     info_denied_at: Option<MonotonicTime>,
     slow_log_denied_at: Option<MonotonicTime>,
+    config_denied_at: Option<MonotonicTime>,
+    /// A reply to `INFO` that waits for the one to [`MIN_REPLICAS_QUERY`].
+    incomplete_info: Option<ServerInfo>,
 }
 
 /// The commands to send in one health poll.
@@ -181,11 +187,42 @@ impl Health {
         (queries.send_info || queries.send_slow_log).then_some(queries)
     }
 
-    /// Records the reply to `INFO`; `None` if the command was denied.
-    pub fn record_info_reply(&self, info: Option<&str>, now: MonotonicTime) {
-        let Some(info) = info else { return self.poll_state.lock().info_denied_at = Some(now) };
-        let details = ServerInfo::parse(info);
+    /// Records the reply to `INFO`; `None` if the command was denied. Returns whether [`MIN_REPLICAS_QUERY`] has to be sent. The reply then
+    /// counts only from [`Self::record_min_replicas_reply`] on, so that no report is based on half a poll.
+    pub fn record_info_reply(&self, info: Option<&str>, now: MonotonicTime) -> bool {
+        let mut poll_state = self.poll_state.lock();
+        let Some(details) = info.map(ServerInfo::parse) else {
+            poll_state.info_denied_at = Some(now);
+            return false;
+        };
+        let is_denied =
+            poll_state.config_denied_at.is_some_and(|at| now.micros_since(at) / 1000 < DENIED_COMMAND_BACKOFF_MS);
+        if details.needs_min_replicas() && !is_denied {
+            poll_state.incomplete_info = Some(details);
+            return true;
+        }
+        poll_state.incomplete_info = None;
+        drop(poll_state);
+        self.store_info(details, now);
+        false
+    }
+
+    pub fn record_min_replicas_reply(&self, reply: Option<&Value<'_>>, now: MonotonicTime) {
+        let min_replicas = reply.and_then(|reply| reply.get("min-replicas-to-write")?.as_str()?.parse().ok());
+        let mut poll_state = self.poll_state.lock();
+        poll_state.config_denied_at = min_replicas.is_none().then_some(now);
+        let Some(details) = poll_state.incomplete_info.take() else { return };
+        drop(poll_state);
+        self.store_info(ServerInfo { min_replicas, ..details }, now);
+    }
+
+    fn store_info(&self, mut details: ServerInfo, now: MonotonicTime) {
         let mut measurements = self.measurements.lock();
+        if let Some((polled_at, previous)) = &measurements.server_info
+            && now.micros_since(*polled_at) / 1000 < INFO_POLL_IDLE_TIMEOUT_MS
+        {
+            details.compare_refusals(previous);
+        }
         measurements.max_replicas_seen = measurements.max_replicas_seen.max(details.replicas);
         measurements.server_info = Some((now, details));
         drop(measurements);

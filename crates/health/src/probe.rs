@@ -194,8 +194,13 @@ impl MasterProbe {
         }
         if queries.send_info {
             let reply = self.call(link, &[b"INFO"]).await?;
-            if !is_busy_error(&reply) {
-                self.health.record_info_reply(decode(&reply).ok().as_ref().and_then(Value::as_str), self.now());
+            if !is_busy_error(&reply)
+                && self.health.record_info_reply(decode(&reply).ok().as_ref().and_then(Value::as_str), self.now())
+            {
+                let reply = self.call(link, crate::MIN_REPLICAS_QUERY).await?;
+                if !is_busy_error(&reply) {
+                    self.health.record_min_replicas_reply(decode(&reply).ok().as_ref(), self.now());
+                }
             }
         }
         Ok(())

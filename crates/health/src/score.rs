@@ -188,7 +188,7 @@ fn add_server_info_reasons(
         }
     }
     if details.lacks_write_replicas() {
-        let message = "the upstream refuses writes (NOREPLICAS): no replica counts for min-replicas-to-write";
+        let message = "the upstream refuses writes (NOREPLICAS): too few replicas count for min-replicas-to-write";
         add_reason("min_replicas", 40, message.to_owned());
     }
     if *replicas < max_replicas_seen {

@@ -1,5 +1,7 @@
 //! Parses the health-related fields of a server's `INFO` reply.
 
+use lockgate_upstream::replica_list::{ListedReplica, ReplicaList};
+
 /// A replica whose last acknowledgement is this many seconds old counts as lagging: a failover to it would lose writes.
 const MAX_REPLICA_LAG_S: u64 = 10;
 
@@ -19,6 +21,12 @@ pub struct ServerInfo {
     pub(crate) replicas_behind: u64,
     /// The replicas that count for `min-replicas-to-write`; `None` if that is not set.
     pub(crate) good_replicas: Option<u64>,
+    /// `min-replicas-to-write`, which is not in `INFO`; `None` if it was not asked for, or the server did not tell it.
+    pub(crate) min_replicas: Option<u64>,
+    /// The number of `-NOREPLICAS` replies so far.
+    pub(crate) refused_writes: u64,
+    /// That number has risen since the previous poll, and no replica has come meanwhile.
+    pub(crate) has_just_refused_writes: bool,
     pub(crate) is_loading: bool,
     /// The last snapshot succeeded, or none was attempted.
     pub last_snapshot_ok: bool,
@@ -35,7 +43,7 @@ pub struct ServerInfo {
 impl ServerInfo {
     pub(crate) fn parse(info: &str) -> Self {
         let mut parsed = ServerInfo { last_snapshot_ok: true, aof_write_ok: true, ..ServerInfo::default() };
-        let (mut product, mut version, mut backups) = ("Redis", "", 0);
+        let (mut product, mut version) = ("Redis", "");
         for (name, value) in info.lines().filter_map(|line| line.trim_end().split_once(':')) {
             let number = || value.parse().unwrap_or(0);
             match name {
@@ -45,9 +53,9 @@ impl ServerInfo {
                 "maxmemory" => parsed.memory_max_bytes = number(),
                 "maxmemory_policy" => value.clone_into(&mut parsed.eviction_policy),
                 "role" => value.clone_into(&mut parsed.role),
-                "connected_slaves" => parsed.replicas = number(),
-                _ if is_rdb_backup_client(name, value) => backups += 1,
-                _ if is_replica_behind(name, value) => parsed.replicas_behind += 1,
+                "errorstat_NOREPLICAS" => {
+                    parsed.refused_writes = value.trim_start_matches("count=").parse().unwrap_or(0)
+                }
                 "min_slaves_good_slaves" => parsed.good_replicas = Some(number()),
                 "loading" => parsed.is_loading = value == "1",
                 "rdb_last_bgsave_status" => parsed.last_snapshot_ok = value == "ok",
@@ -59,16 +67,31 @@ impl ServerInfo {
                 _ => {}
             }
         }
-        parsed.replicas = parsed.replicas.saturating_sub(backups);
+        if let Some(list) = ReplicaList::parse(info.as_bytes()) {
+            let is_behind = |replica: &&ListedReplica| !replica.is_online || replica.lag_s >= MAX_REPLICA_LAG_S;
+            parsed.replicas = list.count();
+            parsed.replicas_behind = list.replicas.iter().filter(is_behind).count() as u64;
+        }
         if !version.is_empty() {
             parsed.name_and_version = format!("{product} {version}");
         }
         parsed
     }
 
-    /// Whether `min-replicas-to-write` is set and no replica counts for it.
+    /// Whether fewer replicas count for `min-replicas-to-write` than it asks for.
     pub fn lacks_write_replicas(&self) -> bool {
-        self.role == "master" && self.good_replicas == Some(0)
+        let is_too_few = |good| good == 0 || self.min_replicas.map_or(self.has_just_refused_writes, |min| good < min);
+        self.role == "master" && self.good_replicas.is_some_and(is_too_few)
+    }
+
+    /// Whether it takes the value of `min-replicas-to-write` to tell if the server accepts writes.
+    pub(crate) fn needs_min_replicas(&self) -> bool {
+        self.role == "master" && self.good_replicas.is_some_and(|good| good > 0)
+    }
+
+    pub(crate) fn compare_refusals(&mut self, previous: &ServerInfo) {
+        self.has_just_refused_writes =
+            self.refused_writes > previous.refused_writes && self.good_replicas <= previous.good_replicas;
     }
 
     /// The state of the append-only file: `ok`, `failing` or `off`.
@@ -89,20 +112,6 @@ impl ServerInfo {
     pub fn used_memory_fraction(&self) -> Option<f64> {
         (self.memory_max_bytes > 0).then(|| self.memory_used_bytes as f64 / self.memory_max_bytes as f64)
     }
-}
-
-/// Whether an `INFO` line describes `redis-cli --rdb`, which the server lists as a replica with port 0. Counting that client would report a
-/// lost replica after every backup.
-fn is_rdb_backup_client(name: &str, value: &str) -> bool {
-    name.starts_with("slave") && value.split(',').any(|field| field == "port=0")
-}
-
-/// Whether an `INFO` line like `slave0:ip=…,port=…,state=online,offset=…,lag=0` shows a replica that is in a full sync or lagging.
-fn is_replica_behind(name: &str, value: &str) -> bool {
-    let is_replica = name.strip_prefix("slave").is_some_and(|number| number.parse::<u32>().is_ok());
-    let field = |wanted: &str| value.split(',').find_map(|field| field.strip_prefix(wanted)?.strip_prefix('='));
-    let is_lagging = || field("lag").and_then(|lag| lag.parse().ok()).is_some_and(|lag: u64| lag >= MAX_REPLICA_LAG_S);
-    is_replica && (field("state").is_some_and(|state| state != "online") || is_lagging())
 }
 
 #[cfg(test)]
@@ -128,5 +137,25 @@ mod tests {
             (Some(0.9), false, true, true)
         );
         assert_eq!(ServerInfo::parse("").used_memory_fraction(), None);
+    }
+
+    #[test]
+    fn refusals_show_too_few_replicas_only_if_the_setting_is_unknown() {
+        let poll = |good: u64, refusals: u64| {
+            let info = format!("role:master\r\nmin_slaves_good_slaves:{good}\r\nerrorstat_NOREPLICAS:count={refusals}");
+            ServerInfo::parse(&info)
+        };
+        for (good, refusals, min_replicas, expected) in [
+            (1, 5, Some(2), true),
+            (1, 6, Some(1), false),
+            (1, 6, None, true),
+            (1, 5, None, false),
+            (2, 6, None, false),
+            (0, 5, None, true),
+        ] {
+            let mut info = ServerInfo { min_replicas, ..poll(good, refusals) };
+            info.compare_refusals(&poll(1, 5));
+            assert_eq!(info.lacks_write_replicas(), expected, "{good} {refusals} {min_replicas:?}");
+        }
     }
 }

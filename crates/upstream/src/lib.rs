@@ -16,6 +16,7 @@ pub mod link;
 pub mod links;
 pub mod lock_masters;
 pub mod ordered_watch;
+pub mod replica_list;
 pub mod router;
 pub mod servers;
 pub mod topology;

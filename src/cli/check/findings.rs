@@ -64,6 +64,8 @@ pub(super) struct ServerFacts {
     pub has_rdb: Option<bool>,
     pub replicas: Option<u32>,
     pub min_replicas: Option<u32>,
+    /// The replicas that count for `min-replicas-to-write`.
+    pub good_replicas: Option<u32>,
     /// The server closes connections that are idle for this many seconds; 0 disables that.
     pub idle_timeout_s: Option<u64>,
     pub clients: Option<u64>,
@@ -209,6 +211,13 @@ fn check_persistence(facts: &ServerFacts) -> CheckFinding {
 
 fn check_replicas(facts: &ServerFacts) -> CheckFinding {
     const TOPIC: &str = "replicas";
+    if let Some(good) = facts.good_replicas
+        && good < facts.min_replicas.unwrap_or(1)
+    {
+        let advice =
+            "start the missing replicas, or lower min-replicas-to-write: the server refuses all writes and locks";
+        return finding(Warning, TOPIC, &format!("{good} in sync, too few for min-replicas-to-write"), advice);
+    }
     match (facts.replicas, facts.min_replicas) {
         (Some(0), _) => finding(Note, TOPIC, "none", "no other server can take over if this one fails"),
         (Some(count), Some(0)) => {
@@ -323,6 +332,7 @@ mod tests {
             has_rdb: Some(true),
             replicas: Some(2),
             min_replicas: Some(1),
+            good_replicas: Some(1),
             idle_timeout_s: Some(0),
             clients: Some(3),
             max_clients: Some(10_000),
@@ -391,6 +401,8 @@ mod tests {
             &ServerFacts { appendfsync: Some("no".into()), ..healthy_facts() },
         );
         assert_severity(Severity::Warning, "replicas", &ServerFacts { min_replicas: Some(0), ..healthy_facts() });
+        let too_few = ServerFacts { min_replicas: Some(2), good_replicas: Some(1), ..healthy_facts() };
+        assert_severity(Severity::Warning, "replicas", &too_few);
         assert_severity(Severity::Note, "replicas", &ServerFacts { replicas: Some(0), ..healthy_facts() });
         assert_severity(
             Severity::Warning,

@@ -324,7 +324,7 @@ impl WatchLinkDriver {
                 probes.record_round_trip(links, sent_at, now);
                 probes.mark_role_unverified();
             }
-            WatchReply::ScriptProbe | WatchReply::Info | WatchReply::SlowLog if was_busy => {}
+            WatchReply::ScriptProbe | WatchReply::Info | WatchReply::MinReplicas | WatchReply::SlowLog if was_busy => {}
             WatchReply::Ignored | WatchReply::Capability(_) => {}
             WatchReply::Event => event_publisher.on_published(),
             WatchReply::Subscription => node_messages.on_subscription_reply(refusal, now),
@@ -337,7 +337,10 @@ impl WatchLinkDriver {
             WatchReply::TrackedKeyCount => key_tracking.lease_checks.limit.on_stats_reply(reply),
             WatchReply::Lease => key_tracking.on_pttl_reply(reply),
             WatchReply::Registration => key_tracking.on_queue_entry_reply(reply),
-            WatchReply::ScriptProbe | WatchReply::Info | WatchReply::SlowLog => probes.on_reply(&kind, reply, now),
+            WatchReply::Info => probes.on_health_info(link, reply, now),
+            WatchReply::ScriptProbe | WatchReply::MinReplicas | WatchReply::SlowLog => {
+                probes.on_reply(&kind, reply, now)
+            }
             WatchReply::Ping(sent_at) => probes.record_round_trip(links, sent_at, now),
             WatchReply::Master | WatchReply::Counter | WatchReply::Freezes => probes.on_reply(&kind, reply, now),
             WatchReply::Time(sent_at) => {

@@ -24,6 +24,8 @@ pub enum WatchReply {
     LeaseCheck(Vec<DueCheck>),
     /// The upstream's `tracking-table-max-keys`.
     TrackingLimit,
+    /// The upstream's `min-replicas-to-write`.
+    MinReplicas,
     /// The reply to `INFO stats`.
     TrackedKeyCount,
     /// The reply to `INFO replication`, with the time at which the request was sent.

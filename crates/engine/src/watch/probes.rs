@@ -180,6 +180,13 @@ impl ServerProbes {
         }
     }
 
+    pub fn on_health_info(&self, link: &mut NodeWatchLink, reply: Option<&Value<'_>>, now: MonotonicTime) {
+        let info = reply.and_then(Value::as_bytes).map(String::from_utf8_lossy);
+        if self.upstream_health.monitor().record_info_reply(info.as_deref(), now) {
+            link.send(lockgate_health::MIN_REPLICAS_QUERY, WatchReply::MinReplicas);
+        }
+    }
+
     /// Records a reply to a request sent at `sent_at`, as a sign of life and a latency sample.
     pub fn record_round_trip(&self, links: &ServerLinks, sent_at: MonotonicTime, now: MonotonicTime) {
         self.upstream_health.monitor().record_probe_reply(sent_at, now);
@@ -216,9 +223,7 @@ impl ServerProbes {
                 let found = reply.and_then(Value::as_error).and_then(Incompatibility::from_script_probe);
                 self.compatibility.record(CompatibilityCheck::Scripts, found);
             }
-            WatchReply::Info => {
-                health.record_info_reply(reply.and_then(Value::as_bytes).map(String::from_utf8_lossy).as_deref(), now)
-            }
+            WatchReply::MinReplicas => health.record_min_replicas_reply(reply, now),
             WatchReply::SlowLog => health.record_slow_log_id(newest_slow_log_id(reply), now),
             _ => {}
         }

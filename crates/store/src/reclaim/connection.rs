@@ -24,6 +24,7 @@ use lockgate_upstream::info_field;
 use lockgate_upstream::link::watch::{WatchEvent, WatchLink};
 use lockgate_upstream::links::ServerLinks;
 use lockgate_upstream::lock_masters::LockMaster;
+use lockgate_upstream::replica_list::ReplicaList;
 
 static ROSTER_SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("roster.lua"));
 
@@ -221,9 +222,8 @@ impl MasterConnection {
     /// Waits until all connected replicas have this connection's last write and everything before it, for at most `limit`.
     pub async fn wait_for_replicas(&mut self, limit: Duration) -> Result<()> {
         let (_, info) = self.identify().await?;
-        let replicas = info_field(&info, "connected_slaves");
-        if let Some(replicas) = replicas.filter(|count| *count != b"0") {
-            self.call(&[b"WAIT", replicas, limit.as_millis().to_string().as_bytes()]).await?;
+        if let Some(replicas @ 1..) = ReplicaList::parse(&info).map(|list| list.count()) {
+            self.call(&[b"WAIT", replicas.to_string().as_bytes(), limit.as_millis().to_string().as_bytes()]).await?;
         }
         Ok(())
     }

@@ -2,8 +2,11 @@
 //!
 //! `WAIT` covers only the replication stream up to the last write of its own connection. Lockgate therefore sends a no-op write just before
 //! `WAIT`, which makes it cover all earlier writes of all connections.
+//!
+//! `WAIT` also counts a change feed that acknowledges what it reads. While the master lists such a connection, the replicas' own offsets in
+//! `INFO replication` decide.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,13 +21,13 @@ use crate::cluster::slot::Slot;
 use crate::connect::LinkKey;
 use crate::link::Link;
 use crate::link::reply_slot::CallError;
-use crate::wire::{command_bytes, denial_line, info_field, parse_number};
+use crate::replica_list::ReplicaList;
+use crate::wire::{command_bytes, denial_line};
 use lockgate_core::domain::{Db, FastMap, ReplicaRequirement};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::panic_guard::catch_panic;
 
-const REPLICA_WAIT_TIMEOUT_MS: &str = "1000";
-const REPLICA_COUNT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const REPLICA_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The key for the no-op write before `WAIT`. This counter exists wherever a lock was granted, and an empty `APPEND` leaves it unchanged.
 const FENCE_COUNTER_KEY: &str = "lockgate:fence";
 
@@ -62,13 +65,11 @@ pub(crate) struct ReplicaWaitBatcher {
     /// The server is a cluster node, so it has one fencing token counter per slot.
     is_cluster_node: bool,
     waits_by_db: RefCell<FastMap<Db, Vec<ReplicaWait>>>,
-    replicas_counted_at: Cell<Option<Instant>>,
 }
 
 impl ReplicaWaitBatcher {
     pub(super) fn new(shared_links: Rc<SharedLinks>, is_cluster_node: bool) -> Rc<Self> {
-        let (waits_by_db, replicas_counted_at) = Default::default();
-        Rc::new(ReplicaWaitBatcher { shared_links, is_cluster_node, waits_by_db, replicas_counted_at })
+        Rc::new(ReplicaWaitBatcher { shared_links, is_cluster_node, waits_by_db: RefCell::default() })
     }
 
     pub fn wait(
@@ -129,39 +130,52 @@ impl ReplicaWaitBatcher {
 
     async fn wait_on_link(&self, link: &Rc<Link>, batch: &[ReplicaWait], counter: &str) -> ReplicaBatchResult {
         let send = |args: &[&[u8]]| call_on_link(self.shared_links.clone(), Ok(link.clone()), &command_bytes(args));
+        let read_list = || send(&[b"INFO", b"replication"]);
         let max_seen = &self.shared_links.connector.settings.max_replicas_seen;
-        let replicas = batch.first().map(|wait| wait.required_replicas).unwrap_or_default();
-        if replicas == ReplicaRequirement::Majority
-            && self.replicas_counted_at.get().is_none_or(|at| at.elapsed() >= REPLICA_COUNT_REFRESH_INTERVAL)
-        {
-            let info = send(&[b"INFO", b"replication"]).await?;
-            let count = info_field(&info, "connected_slaves").and_then(parse_number).unwrap_or(0);
-            max_seen.fetch_max(count, Ordering::Relaxed);
-            self.replicas_counted_at.set(Some(Instant::now()));
+        let requirement = batch.first().map(|wait| wait.required_replicas).unwrap_or_default();
+        let required_acks = || requirement.required_acks(max_seen.load(Ordering::Relaxed));
+        let deadline = Instant::now() + REPLICA_WAIT_TIMEOUT;
+        let mut acks_wanted = required_acks();
+        loop {
+            // A timeout of 0 would mean none.
+            let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis().max(1);
+            // These commands are pipelined in one write.
+            let written = send(&[b"APPEND", counter.as_bytes(), b""]);
+            let listed = read_list();
+            let waited = send(&[b"WAIT", acks_wanted.to_string().as_bytes(), timeout_ms.to_string().as_bytes()]);
+            let reads: Vec<_> =
+                batch.iter().map(|wait| (send(&[b"GET", &wait.key]), send(&[b"PTTL", &wait.key]))).collect();
+            let written = written.await?;
+            if written.starts_with(b"-WRONGTYPE") {
+                return Ok(None);
+            }
+            let list = ReplicaList::parse(&listed.await?);
+            let waited = waited.await?;
+            if let Some(line) = denial_line(&written).or_else(|| denial_line(&waited)) {
+                return Ok(Some(vec![ReplicaWaitOutcome::Denied(line); batch.len()]));
+            }
+            parse_integer_reply(&written)?;
+            let acks = parse_integer_reply(&waited)?;
+            max_seen.fetch_max(list.as_ref().map_or(0, ReplicaList::count), Ordering::Relaxed);
+            let replicas_needed = required_acks();
+            let replicas_acked = match list.filter(|list| list.other_connections > 0) {
+                Some(before) => ReplicaList::parse(&read_list().await?)
+                    .map_or(0, |after| after.count_at(before.master_offset).min(acks)),
+                None => acks,
+            };
+            // `WAIT` has ended early, because it counted another connection or the majority has just grown. Each round asks for more.
+            if replicas_acked < replicas_needed && acks >= acks_wanted && Instant::now() < deadline {
+                acks_wanted = replicas_needed.max(acks + 1);
+                continue;
+            }
+            let mut outcomes = Vec::with_capacity(batch.len());
+            for (value, pttl) in reads {
+                let (get_reply, pttl_reply) = (value.await?, pttl.await?);
+                let status = ReplicationStatus { replicas_acked, replicas_needed, get_reply, pttl_reply };
+                outcomes.push(ReplicaWaitOutcome::Waited(status));
+            }
+            return Ok(Some(outcomes));
         }
-        let replicas_needed = replicas.required_acks(max_seen.load(Ordering::Relaxed));
-        // APPEND, WAIT and the reads are pipelined in one write.
-        let written = send(&[b"APPEND", counter.as_bytes(), b""]);
-        let waited = send(&[b"WAIT", replicas_needed.to_string().as_bytes(), REPLICA_WAIT_TIMEOUT_MS.as_bytes()]);
-        let reads: Vec<_> =
-            batch.iter().map(|wait| (send(&[b"GET", &wait.key]), send(&[b"PTTL", &wait.key]))).collect();
-        let written = written.await?;
-        if written.starts_with(b"-WRONGTYPE") {
-            return Ok(None);
-        }
-        let waited = waited.await?;
-        if let Some(line) = denial_line(&written).or_else(|| denial_line(&waited)) {
-            return Ok(Some(vec![ReplicaWaitOutcome::Denied(line); batch.len()]));
-        }
-        parse_integer_reply(&written)?;
-        let replicas_acked = parse_integer_reply(&waited)?;
-        let mut outcomes = Vec::with_capacity(batch.len());
-        for (value, pttl) in reads {
-            let (get_reply, pttl_reply) = (value.await?, pttl.await?);
-            let status = ReplicationStatus { replicas_acked, replicas_needed, get_reply, pttl_reply };
-            outcomes.push(ReplicaWaitOutcome::Waited(status));
-        }
-        Ok(Some(outcomes))
     }
 }
 

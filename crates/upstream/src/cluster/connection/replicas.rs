@@ -8,7 +8,8 @@ use crate::cluster::nodes::ClusterNode;
 use crate::cluster::slot::Slot;
 use crate::cluster::written::WrittenSlots;
 use crate::link::dedicated::DedicatedLink;
-use crate::wire::{command_bytes, info_field, integer_reply, parse_number};
+use crate::replica_list::ReplicaList;
+use crate::wire::{command_bytes, integer_reply, parse_number};
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame::{Value, decode};
 
@@ -46,7 +47,8 @@ pub(super) async fn run_wait_on_master(
     let mut connected = wanted;
     if check == ReplicaCheck::ConnectedReplicas && wanted > 0 {
         let info = link.request(&command_bytes(&[b"INFO", b"replication"])).await.ok()?;
-        connected = info_field(&info, "connected_slaves").and_then(parse_number).unwrap_or(wanted).min(wanted);
+        connected =
+            ReplicaList::parse(&info).and_then(|list| list.count().try_into().ok()).unwrap_or(wanted).min(wanted);
     }
     let lowered = (connected < wanted).then(|| with_wanted_replicas(command, connected));
     let key = format!("lockgate:wait:{{{}}}", slot.hash_tag());

@@ -1,6 +1,7 @@
 //! Parses what a Redis server tells of the Sentinels' work: its replication state, and their hello messages. No I/O.
 
 use super::vote::MasterVote;
+use crate::replica_list::ReplicaList;
 use crate::wire::{denial_line, info_field, parse_number};
 use lockgate_config::url::Address;
 
@@ -50,21 +51,17 @@ fn parse_role(info: &[u8]) -> Option<ServerReport> {
     let replication_id = field("master_replid")?.to_vec();
     if field("role")? == b"master" {
         let was_promoted = field("second_repl_offset").is_some_and(|offset| offset != b"-1");
-        let online_replicas = String::from_utf8_lossy(info).lines().filter_map(parse_online_replica).collect();
+        let online_replicas = ReplicaList::parse(info)
+            .into_iter()
+            .flat_map(|list| list.replicas)
+            .filter(|replica| replica.is_online)
+            .map(|replica| Address::Tcp { host: replica.host, port: replica.port })
+            .collect();
         return Some(ServerReport::Master { replication_id, was_promoted, online_replicas });
     }
     let host = String::from_utf8_lossy(field("master_host")?).into_owned();
     let master = Address::Tcp { host, port: parse_number(field("master_port")?)? };
     Some(ServerReport::Replica { master, replication_id, is_promotable: field("slave_priority") != Some(b"0") })
-}
-
-/// Parses a line such as `slave0:ip=10.0.0.2,port=6379,state=online,offset=14,lag=0`. A backup's connection has port 0, and is no replica.
-fn parse_online_replica(line: &str) -> Option<Address> {
-    let (_, fields) = line.strip_prefix("slave")?.split_once(':')?;
-    let field = |name| fields.split(',').find_map(|field| field.strip_prefix(name));
-    let port = field("port=")?.parse().ok().filter(|port| *port > 0)?;
-    let host = field("ip=")?.to_owned();
-    (field("state=")? == "online").then_some(Address::Tcp { host, port })
 }
 
 /// The vote in a hello message, if that is about the master `name`. The message has the Sentinel's host, port, ID and epoch, and then the
