@@ -16,7 +16,7 @@ pub(super) const EXEC_CHILD_SUBCOMMAND: &str = "exec-command";
 /// `EX_TEMPFAIL` from sysexits.h.
 const EXIT_WAIT_TIMED_OUT: u8 = 75;
 
-/// A Redis-protocol lock proxy: queues, priorities and fencing for locks, everything else passes untouched.
+/// A Redis proxy that gives locks queues, priorities and fencing tokens, and forwards all other commands.
 #[derive(Parser)]
 #[command(name = "lockgate", version = VERSION, about)]
 pub(super) struct CliArgs {
@@ -39,6 +39,7 @@ pub(super) struct CliArgs {
     pub fair: Vec<String>,
 }
 
+// The help lists the subcommands in this order, which starts with those that most teams need.
 #[derive(Subcommand)]
 pub(super) enum CliCommand {
     /// Run the proxy (the default command)
@@ -50,17 +51,12 @@ pub(super) enum CliCommand {
         #[arg(long)]
         take_over: bool,
     },
-    /// Check or show the configuration
-    Config {
-        #[command(subcommand)]
-        command: ConfigCommand,
+    /// Check that the upstream's settings are safe for locks and suggest changes
+    Check {
+        /// Print the findings as JSON
+        #[arg(long)]
+        json: bool,
     },
-    /// Wait for a lock, run a command while holding it, then release it
-    ///
-    /// Exits with the command's status, or 75 if the wait timed out. The fencing token is in LOCKGATE_FENCE. The lock is
-    /// held until the command and everything it started have exited. If it is lost or cannot be renewed, they get SIGTERM,
-    /// then SIGKILL after the grace period. If the node stops or fails, the lock moves to another node.
-    Exec(ExecOptions),
     /// Show the health, the nodes and the most contended locks of a running Lockgate
     ///
     /// Exits with 1 if Lockgate does not answer or cannot grant locks.
@@ -71,11 +67,69 @@ pub(super) enum CliCommand {
         #[command(flatten)]
         connect: ConnectArgs,
     },
-    /// Check that the upstream's settings are safe for locks and suggest changes
-    Check {
-        /// Print the findings as JSON
+    /// Show a live view of locks and queues; without a terminal, print one table
+    Top {
+        /// Refresh interval
+        #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
+        every: Duration,
+        /// Print the locks once as JSON
         #[arg(long)]
         json: bool,
+        #[command(flatten)]
+        connect: ConnectArgs,
+    },
+    /// List, free, freeze, export and import locks
+    Locks {
+        /// Go through this Lockgate instead of the upstream; repeat it or use commas for several nodes
+        #[arg(long, global = true, value_name = "URL", display_order = 50)]
+        connect: Vec<String>,
+        #[command(flatten)]
+        tls: ConnectTlsArgs,
+        #[command(subcommand)]
+        command: LocksCommand,
+    },
+    /// Wait for a lock, run a command while holding it, then release it
+    ///
+    /// Exits with the command's status, or 75 if the wait timed out. The fencing token is in LOCKGATE_FENCE. The lock is
+    /// held until the command and everything it started have exited. If it is lost or cannot be renewed, they get SIGTERM,
+    /// then SIGKILL after the grace period. If the node stops or fails, the lock moves to another node.
+    Exec(ExecOptions),
+    /// Watch the traffic of Redis or Lockgate, find its locks and suggest rules
+    ///
+    /// Press Ctrl-C to stop early. Uses MONITOR, which slows the server while it runs.
+    Learn {
+        /// How long to watch
+        #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
+        duration: Duration,
+        /// Print the results as JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        connect: ConnectArgs,
+    },
+    /// Check or show the configuration
+    Config {
+        #[command(subcommand)]
+        command: ConfigCommand,
+    },
+    /// Ping a running Lockgate, for health checks
+    Ping {
+        /// How long to wait for the reply
+        #[arg(long, value_name = "TIME", default_value = "3s", value_parser = duration)]
+        timeout: Duration,
+        /// Also fail if the upstream is unhealthy or authentication is required, and print the reason
+        #[arg(long)]
+        strict: bool,
+        /// Check only Lockgate itself, not its upstream; for probes that restart it
+        #[arg(long, conflicts_with = "strict")]
+        live: bool,
+        #[command(flatten)]
+        connect: ConnectArgs,
+    },
+    /// Inspect the audit log
+    Audit {
+        #[command(subcommand)]
+        command: AuditCommand,
     },
     /// Benchmark locks: uncontended, queued on one key, and with SET NX polling for comparison
     Bench {
@@ -94,40 +148,6 @@ pub(super) enum CliCommand {
         #[command(flatten)]
         connect: ConnectArgs,
     },
-    /// Show a live view of locks and queues; without a terminal, print one table
-    Top {
-        /// Refresh interval
-        #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
-        every: Duration,
-        /// Print the locks once as JSON
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        connect: ConnectArgs,
-    },
-    /// Watch Redis or Lockgate traffic, detect lock keys, report the cost of polling and suggest rules
-    ///
-    /// Press Ctrl-C to stop early. Uses MONITOR, which slows the server while it runs.
-    Learn {
-        /// How long to watch
-        #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
-        duration: Duration,
-        /// Print the results as JSON
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        connect: ConnectArgs,
-    },
-    /// Manage locks, directly on the upstream or through a running Lockgate
-    Locks {
-        /// Go through this Lockgate instead of the upstream; repeat it or use commas for several nodes
-        #[arg(long, global = true, value_name = "URL", display_order = 50)]
-        connect: Vec<String>,
-        #[command(flatten)]
-        tls: ConnectTlsArgs,
-        #[command(subcommand)]
-        command: LocksCommand,
-    },
     /// Print completions for a shell
     Completions {
         /// The shell
@@ -143,25 +163,6 @@ pub(super) enum CliCommand {
     Trampoline {
         #[arg(last = true, required = true)]
         command: Vec<std::ffi::OsString>,
-    },
-    /// Inspect the audit log
-    Audit {
-        #[command(subcommand)]
-        command: AuditCommand,
-    },
-    /// Ping a running Lockgate, for health checks
-    Ping {
-        /// How long to wait for the reply
-        #[arg(long, value_name = "TIME", default_value = "3s", value_parser = duration)]
-        timeout: Duration,
-        /// Also fail if the upstream is unhealthy or authentication is required, and print the reason
-        #[arg(long)]
-        strict: bool,
-        /// Check only Lockgate itself, not its upstream; for probes that restart it
-        #[arg(long, conflicts_with = "strict")]
-        live: bool,
-        #[command(flatten)]
-        connect: ConnectArgs,
     },
 }
 
@@ -243,18 +244,6 @@ pub(super) enum LocksCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Write the held locks to standard output as JSON lines
-    Export {
-        #[command(flatten)]
-        filter: LockFilter,
-    },
-    /// Create locks from JSON lines; existing keys are skipped
-    ///
-    /// A line needs key, owner and ttl_ms. Without a fence the lock gets a new one; with "fence": null it is written as SET NX writes it.
-    Import {
-        /// The file to read; "-" is standard input [default: standard input]
-        file: Option<PathBuf>,
-    },
     /// Show a lock's latest events on all nodes, newest first; needs a running Lockgate
     History {
         /// The lock
@@ -265,6 +254,12 @@ pub(super) enum LocksCommand {
         /// Print the events as JSON
         #[arg(long)]
         json: bool,
+    },
+    /// Force-release locks; each goes to its next waiter
+    Force {
+        /// The lock keys
+        #[arg(required = true, value_name = "KEY")]
+        keys: Vec<String>,
     },
     /// Stop new grants of matching locks on all nodes; needs a running Lockgate
     Freeze {
@@ -289,11 +284,17 @@ pub(super) enum LocksCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Force-release locks; each goes to its next waiter
-    Force {
-        /// The lock keys
-        #[arg(required = true, value_name = "KEY")]
-        keys: Vec<String>,
+    /// Write the held locks to standard output as JSON lines
+    Export {
+        #[command(flatten)]
+        filter: LockFilter,
+    },
+    /// Create locks from JSON lines; existing keys are skipped
+    ///
+    /// A line needs key, owner and ttl_ms. Without a fence the lock gets a new one; with "fence": null it is written as SET NX writes it.
+    Import {
+        /// The file to read; "-" is standard input [default: standard input]
+        file: Option<PathBuf>,
     },
 }
 

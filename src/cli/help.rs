@@ -1,8 +1,10 @@
-//! Which of the configuration flags each subcommand's help lists. Every subcommand accepts all of them.
+//! What each subcommand's help adds to its own flags: the configuration flags that affect it, and examples. Every subcommand accepts all
+//! configuration flags.
 
 use clap::{Arg, Command, CommandFactory};
 
 use super::args::CliArgs;
+use super::examples;
 
 /// Lists the configuration flags after a subcommand's own.
 const CONFIG_FLAG_DISPLAY_ORDER: usize = 100;
@@ -11,7 +13,21 @@ const CONFIG_FLAG_DISPLAY_ORDER: usize = 100;
 pub(super) fn command() -> Command {
     let root = CliArgs::command();
     let flags: Vec<Arg> = root.get_arguments().filter(|flag| flag.is_global_set()).cloned().collect();
-    root.mut_subcommands(|subcommand| add_config_flags(subcommand, &[], &flags))
+    add_examples(root.mut_subcommands(|subcommand| add_config_flags(subcommand, &[], &flags)), &[])
+}
+
+/// Ends the help of `command`, and of each subcommand below it, with its examples.
+fn add_examples(command: Command, path: &[&str]) -> Command {
+    let render = |section: &examples::Section| {
+        let lines: String = section.text.lines().map(|line| format!("  {line}").trim_end().to_owned() + "\n").collect();
+        format!("{}:\n{lines}", section.title)
+    };
+    let text = examples::sections(path).iter().map(render).collect::<Vec<_>>().join("\n");
+    let command = if text.is_empty() { command } else { command.after_help(text) };
+    command.mut_subcommands(|subcommand| {
+        let name = subcommand.get_name().to_owned();
+        add_examples(subcommand, &[path, &[&name]].concat())
+    })
 }
 
 /// Clap copies a global flag only to subcommands that lack it, so each gets its own copy, hidden or not.

@@ -7,6 +7,7 @@ mod client;
 mod config;
 mod connect;
 mod direct;
+mod examples;
 mod exec;
 mod fields;
 mod freeze;
@@ -15,6 +16,7 @@ mod help;
 mod learn;
 mod lock_list;
 mod locks;
+mod man;
 mod output;
 mod ping;
 mod rules;
@@ -88,9 +90,9 @@ fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
             clap_complete::generate(shell, &mut help::command(), "lockgate", &mut script);
             print(&String::from_utf8_lossy(&script))
         }
-        CliCommand::Man { folder } => std::fs::create_dir_all(&folder)
-            .and_then(|()| clap_mangen::generate_to(help::command(), &folder))
-            .map_err(|error| fail(format!("cannot write to {}: {error}", folder.display()))),
+        CliCommand::Man { folder } => {
+            man::write_pages(&folder).map_err(|error| fail(format!("cannot write to {}: {error}", folder.display())))
+        }
         CliCommand::Audit { command: AuditCommand::Verify { files } } => verify_audit_log(&files),
         CliCommand::Ping { timeout, strict, live, connect } => {
             let reply = match (live, strict) {

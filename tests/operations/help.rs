@@ -1,5 +1,6 @@
-//! What the subcommands' help lists.
+//! What the help and the man pages list.
 
+use lockgate_testkit::tools;
 use std::process::{Command, Output};
 
 fn lockgate(line: &str) -> Output {
@@ -26,6 +27,70 @@ fn help_lists_only_the_flags_with_an_effect_and_the_others_are_accepted() {
         let help = String::from_utf8(output.stdout).unwrap();
         let listed: Vec<&str> = all.into_iter().filter(|flag| help.contains(&format!("  {flag} <"))).collect();
         assert_eq!(listed, expected, "{help}");
+    }
+}
+
+fn help(subcommand: &str) -> String {
+    String::from_utf8(lockgate(&format!("{subcommand} --help")).stdout).unwrap()
+}
+
+/// The arguments of each example in a help text.
+fn examples(help: &str) -> Vec<&str> {
+    help.lines().filter_map(|line| line.strip_prefix("  lockgate ")).collect()
+}
+
+fn first_words<'a>(lines: impl IntoIterator<Item = &'a str>) -> Vec<&'a str> {
+    lines.into_iter().filter_map(|line| line.split_whitespace().next()).collect()
+}
+
+#[test]
+fn the_common_subcommands_come_first_and_their_examples_use_existing_flags() {
+    let overview = help("");
+    let common = first_words(examples(&overview));
+    assert_eq!(common, ["serve", "check", "status", "top", "locks", "exec", "learn", "config"]);
+    let listed = first_words(overview.split_once("Commands:").unwrap().1.lines());
+    assert!(listed.starts_with(&common), "{overview}");
+
+    for subcommand in common {
+        for example in examples(&help(subcommand)) {
+            // The arguments before `--help` are parsed, and nothing runs.
+            let flags = example.split(" -- ").next().unwrap();
+            let output = lockgate(&format!("{flags} --help"));
+            assert!(output.status.success(), "{example}: {output:?}");
+        }
+    }
+}
+
+#[test]
+fn the_common_settings_are_valid_and_the_same_in_the_help_and_the_reference() {
+    let text = help("config");
+    let lines = text.split_once("Common settings:\n").unwrap().1.trim_end().lines();
+    let settings: String = lines.map(|line| format!("{}\n", line.trim_start())).collect();
+    let reference = std::fs::read_to_string(tools::source_dir().join("docs/reference/configuration.md")).unwrap();
+    assert!(reference.contains(&format!("```toml\n{settings}```")), "the reference should start with:\n{settings}");
+
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("lockgate.toml");
+    std::fs::write(&file, settings).unwrap();
+    let mut check = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+    check.args(["config", "check", "--config"]).arg(file);
+    check.envs(["REDIS_PASSWORD", "ADMIN_TOKEN", "NODES_SECRET"].map(|name| (name, format!("a-long-value-of-{name}"))));
+    let output = check.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn man_pages_show_examples_and_common_settings_before_the_options() {
+    let folder = tempfile::tempdir().unwrap();
+    assert!(lockgate(&format!("man {}", folder.path().display())).status.success());
+    for (page, section) in [
+        ("lockgate.1", "EXAMPLES"),
+        ("lockgate-locks-force.1", "EXAMPLES"),
+        ("lockgate-config.1", "\"COMMON SETTINGS\""),
+    ] {
+        let text = std::fs::read_to_string(folder.path().join(page)).unwrap();
+        let before_options = text.split_once(".SH OPTIONS").unwrap().0;
+        assert!(before_options.contains(&format!(".SH {section}")) && !text.contains(".SH EXTRA"), "{text}");
     }
 }
 
