@@ -1,6 +1,6 @@
 """Measures the cost of a lock operation, and memory, as locks, waiters, connections, nodes and masters grow.
 
-With --docs the tables go to docs/deploy/sizing.md.
+With --docs the tables go to docs/contributing/benchmarks/topologies.md.
 """
 
 import argparse
@@ -45,5 +45,5 @@ def main() -> int:
         return 1
     print(text)
     if options.docs:
-        write_between_marks(ROOT / "docs/deploy/sizing.md", text, report.BEGIN, report.END)
+        write_between_marks(ROOT / "docs/contributing/benchmarks/topologies.md", text, report.BEGIN, report.END)
     return 0

@@ -1,4 +1,4 @@
-# What somebody has to look at. Each alert has a page that says what to do: docs/runbooks/ of Lockgate's source.
+# What somebody has to look at. Each alert's `runbook` names the part of Lockgate's manual that says what to do.
 # `critical` is worth waking somebody: locks are not granted, or about to be lost. `warning` can wait until the morning.
 # The job is `lockgate` in prometheus.yml, and `<release>-lockgate-nodes` with the Helm chart's ServiceMonitor, whose `namespace` and
 # `service` labels keep the nodes of different releases apart.
@@ -48,7 +48,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Lockgate nodes live and do not see one another: they may have different masters"
-          runbook: docs/runbooks/split-brain.md
+          runbook: docs/operate/troubleshooting.md#split-brain
 
       - alert: LockgateStuck
         expr: |
@@ -73,7 +73,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} calls wait for locks"
-          runbook: docs/runbooks/queue-backlog.md
+          runbook: docs/operate/troubleshooting.md#queue-backlog
 
       - alert: LockgateTimeouts
         expr: |
@@ -83,21 +83,21 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls for a lock give up waiting"
-          runbook: docs/runbooks/queue-backlog.md
+          runbook: docs/operate/troubleshooting.md#queue-backlog
 
       - alert: LockgateDeadlocks
         expr: sum(increase(lockgate_deadlocks_detected_total[10m])) > 0
         labels: { severity: warning }
         annotations:
           summary: "Owners wait for one another in a circle; each time one call is ended"
-          runbook: docs/runbooks/deadlock.md
+          runbook: docs/operate/troubleshooting.md#deadlocks
 
       - alert: LockgateFallback
         expr: sum(increase(lockgate_fallback_events_total[10m])) > 0
         labels: { severity: warning }
         annotations:
           summary: "SET NX calls pass without their queue"
-          runbook: docs/runbooks/slow-upstream.md
+          runbook: docs/operate/troubleshooting.md#slow-upstream
 
       - alert: LockgateReclaimConflicts
         expr: sum(increase(lockgate_reclaim_conflicts_total[10m])) > 0
@@ -129,7 +129,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }}{{ with $labels.setting }} in {{ . }}{{ end }} ends in {{ $value | humanizeDuration }}"
-          runbook: docs/runbooks/certificate-rotation.md
+          runbook: docs/operate/troubleshooting.md#certificates
 
       - alert: LockgateCertificateInvalid
         expr: lockgate_tls_valid == 0
@@ -137,7 +137,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.setting }} of {{ $labels.instance }} has expired or is not yet valid"
-          runbook: docs/runbooks/certificate-rotation.md
+          runbook: docs/operate/troubleshooting.md#certificates
 
   - name: lockgate-security
     rules:
@@ -146,21 +146,21 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value | humanize }} wrong passwords within five minutes"
-          runbook: docs/runbooks/security-incident.md
+          runbook: docs/operate/troubleshooting.md#security-incident
 
       - alert: LockgateCallsDenied
         expr: sum(increase(lockgate_calls_denied_total[5m])) > 20
         labels: { severity: warning }
         annotations:
           summary: "{{ $value | humanize }} lock calls without the rights for them within five minutes"
-          runbook: docs/runbooks/security-incident.md
+          runbook: docs/operate/troubleshooting.md#security-incident
 
       - alert: LockgateAuditBlocked
         expr: lockgate_audit_blocked == 1
         labels: { severity: critical }
         annotations:
           summary: "The audit of {{ $labels.instance }} cannot be written, so it grants no locks"
-          runbook: docs/runbooks/security-incident.md
+          runbook: docs/operate/troubleshooting.md#security-incident
 
   - name: lockgate-upstream
     rules:
@@ -186,7 +186,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The upstream of {{ $labels.instance }} is slow"
-          runbook: docs/runbooks/slow-upstream.md
+          runbook: docs/operate/troubleshooting.md#slow-upstream
 
       - alert: LockgateUpstreamMemoryHigh
         expr: lockgate_upstream_memory_used_bytes / (lockgate_upstream_memory_max_bytes > 0) > 0.8
@@ -194,7 +194,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The upstream uses {{ $value | humanizePercentage }} of its maxmemory"
-          runbook: docs/runbooks/memory.md
+          runbook: docs/operate/troubleshooting.md#memory
 
       - alert: LockgateUpstreamMemoryFull
         expr: lockgate_upstream_memory_used_bytes / (lockgate_upstream_memory_max_bytes > 0) > 0.95
@@ -202,7 +202,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The upstream uses {{ $value | humanizePercentage }} of its maxmemory: it is about to refuse locks"
-          runbook: docs/runbooks/memory.md
+          runbook: docs/operate/troubleshooting.md#memory
 
       - alert: LockgateUpstreamConnections
         expr: lockgate_upstream_clients_connected / (lockgate_upstream_clients_max > 0) > 0.9
@@ -210,7 +210,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value | humanizePercentage }} of the upstream's maxclients are connected"
-          runbook: docs/runbooks/connections.md
+          runbook: docs/operate/troubleshooting.md#connections
 
       - alert: LockgateReplicationBroken
         expr: lockgate_upstream_replicas_connected < lockgate_upstream_replicas_most
@@ -218,7 +218,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The upstream has {{ $value }} replicas, and had more: a failover may be impossible, or lose more data"
-          runbook: docs/runbooks/replication.md
+          runbook: docs/operate/troubleshooting.md#replication
 
       - alert: LockgateTooFewReplicas
         expr: lockgate_upstream_min_replicas_ok == 0
@@ -226,21 +226,21 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The upstream refuses writes and locks (NOREPLICAS): too few replicas count for min-replicas-to-write"
-          runbook: docs/runbooks/replication.md
+          runbook: docs/operate/troubleshooting.md#replication
 
       - alert: LockgateAppendOnlyFileFails
         expr: lockgate_upstream_append_only_file_ok == 0
         labels: { severity: critical }
         annotations:
           summary: "The upstream cannot write its append-only file: it refuses writes, and a restart loses what is new"
-          runbook: docs/runbooks/restore.md
+          runbook: docs/operate/backup.md#when-a-backup-fails
 
       - alert: LockgateSnapshotFails
         expr: lockgate_upstream_snapshot_ok == 0
         labels: { severity: critical }
         annotations:
           summary: "The upstream cannot write its snapshot: by default it refuses writes and locks (MISCONF)"
-          runbook: docs/runbooks/restore.md
+          runbook: docs/operate/backup.md#when-a-backup-fails
 
       - alert: LockgateBackupOld
         expr: time() - max(lockgate_backup_last_success_timestamp_seconds) > 86400
@@ -248,11 +248,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The newest backup is {{ $value | humanizeDuration }} old"
-          runbook: docs/runbooks/restore.md
+          runbook: docs/operate/backup.md#when-a-backup-fails
 
       - alert: LockgateBackupFails
         expr: lockgate_backup_ok == 0
         labels: { severity: warning }
         annotations:
           summary: "The last backup failed"
-          runbook: docs/runbooks/restore.md
+          runbook: docs/operate/backup.md#when-a-backup-fails

@@ -18,7 +18,7 @@ const EXIT_WAIT_TIMED_OUT: u8 = 75;
 
 /// A Redis proxy that gives locks queues, priorities and fencing tokens, and forwards all other commands.
 #[derive(Parser)]
-#[command(name = "lockgate", version = VERSION, about)]
+#[command(name = "lockgate", version = VERSION)]
 pub(super) struct CliArgs {
     #[command(subcommand)]
     pub command: Option<CliCommand>,

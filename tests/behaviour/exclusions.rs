@@ -48,7 +48,7 @@ pub fn is_excluded(kind: UpstreamKind, word: &str) -> bool {
 fn every_exclusion_is_a_sentence_in_the_page_of_its_upstream() {
     for Exclusion { upstream, sentence, .. } in ALL {
         let page = match upstream {
-            UpstreamKind::Sentinel => "docs/deploy/sentinel.md",
+            UpstreamKind::Sentinel => "docs/deploy/production.md",
             UpstreamKind::Cluster => "docs/deploy/clusters.md",
             UpstreamKind::Quorum => "docs/deploy/quorum.md",
             UpstreamKind::OneServer | UpstreamKind::Managed(_) => panic!("{upstream:?} can have no exclusion"),

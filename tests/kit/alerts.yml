@@ -61,16 +61,16 @@ tests:
         alertname: LockgateCertificateEnds
         exp_alerts:
           - exp_labels: { severity: warning, instance: a }
-            exp_annotations: { summary: The certificate of a ends in 1d 0h 0m 0s, runbook: docs/runbooks/certificate-rotation.md }
+            exp_annotations: { summary: The certificate of a ends in 1d 0h 0m 0s, runbook: docs/operate/troubleshooting.md#certificates }
           - exp_labels: { severity: warning, instance: a, setting: upstream_tls.cert }
             exp_annotations:
               summary: The certificate of a in upstream_tls.cert ends in 1d 0h 0m 0s
-              runbook: docs/runbooks/certificate-rotation.md
+              runbook: docs/operate/troubleshooting.md#certificates
       - eval_time: 13m
         alertname: LockgateCertificateInvalid
         exp_alerts:
           - exp_labels: { severity: critical, instance: a, setting: tls.client_crl }
-            exp_annotations: { summary: tls.client_crl of a has expired or is not yet valid, runbook: docs/runbooks/certificate-rotation.md }
+            exp_annotations: { summary: tls.client_crl of a has expired or is not yet valid, runbook: docs/operate/troubleshooting.md#certificates }
 
   - name: Nodes that live and do not see one another
     interval: 15s
@@ -86,7 +86,7 @@ tests:
           - exp_labels: { severity: critical }
             exp_annotations:
               summary: "Lockgate nodes live and do not see one another: they may have different masters"
-              runbook: docs/runbooks/split-brain.md
+              runbook: docs/operate/troubleshooting.md#split-brain
 
   - name: Somebody waits and nobody is granted anything
     interval: 15s
@@ -117,7 +117,7 @@ tests:
         alertname: LockgateUpstreamMemoryHigh
         exp_alerts:
           - exp_labels: { severity: warning, instance: a }
-            exp_annotations: { summary: The upstream uses 85% of its maxmemory, runbook: docs/runbooks/memory.md }
+            exp_annotations: { summary: The upstream uses 85% of its maxmemory, runbook: docs/operate/troubleshooting.md#memory }
       - { eval_time: 6m, alertname: LockgateUpstreamMemoryFull, exp_alerts: [] }
       - eval_time: 13m
         alertname: LockgateUpstreamMemoryFull
@@ -125,7 +125,7 @@ tests:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
               summary: "The upstream uses 96% of its maxmemory: it is about to refuse locks"
-              runbook: docs/runbooks/memory.md
+              runbook: docs/operate/troubleshooting.md#memory
 
   # Time begins at 0, and the backup was taken 84,000 s before.
   - name: A backup that is older than a day
@@ -138,7 +138,7 @@ tests:
         alertname: LockgateBackupOld
         exp_alerts:
           - exp_labels: { severity: critical }
-            exp_annotations: { summary: The newest backup is 1d 0h 20m 0s old, runbook: docs/runbooks/restore.md }
+            exp_annotations: { summary: The newest backup is 1d 0h 20m 0s old, runbook: docs/operate/backup.md#when-a-backup-fails }
 
   - name: A replica that has gone, and a file that cannot be written
     interval: 15s
@@ -156,7 +156,7 @@ tests:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
               summary: "The upstream has 1 replicas, and had more: a failover may be impossible, or lose more data"
-              runbook: docs/runbooks/replication.md
+              runbook: docs/operate/troubleshooting.md#replication
       - { eval_time: 6m, alertname: LockgateTooFewReplicas, exp_alerts: [] }
       - eval_time: 7m
         alertname: LockgateTooFewReplicas
@@ -164,21 +164,21 @@ tests:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
               summary: "The upstream refuses writes and locks (NOREPLICAS): too few replicas count for min-replicas-to-write"
-              runbook: docs/runbooks/replication.md
+              runbook: docs/operate/troubleshooting.md#replication
       - eval_time: 5m30s
         alertname: LockgateSnapshotFails
         exp_alerts:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
               summary: "The upstream cannot write its snapshot: by default it refuses writes and locks (MISCONF)"
-              runbook: docs/runbooks/restore.md
+              runbook: docs/operate/backup.md#when-a-backup-fails
       - eval_time: 5m30s
         alertname: LockgateAppendOnlyFileFails
         exp_alerts:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
               summary: "The upstream cannot write its append-only file: it refuses writes, and a restart loses what is new"
-              runbook: docs/runbooks/restore.md
+              runbook: docs/operate/backup.md#when-a-backup-fails
 
   - name: A reclaim conflict is reported at once, and a reclaimed lock is not
     interval: 15s

@@ -1,4 +1,4 @@
-"""Sets up docs/deploy/sentinel.md from the files on that page, and runs the scripts of configs/ and the commands of the runbooks on it.
+"""Sets up docs/deploy/production.md from the files on that page, and runs the scripts of configs/ and the commands of the runbooks on it.
 
     unshare --net python tests/kit/guide.py LOCKGATE-BINARY
 
@@ -18,7 +18,7 @@ import time
 import redis
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-GUIDE = (ROOT / "docs/deploy/sentinel.md").read_text()
+GUIDE = (ROOT / "docs/deploy/production.md").read_text()
 RUNBOOKS = ROOT / "docs/runbooks"
 SERVERS = ("10.0.0.11", "10.0.0.12", "10.0.0.13")
 NODES = ("10.0.0.21", "10.0.0.22")
@@ -93,16 +93,10 @@ class Deployment:
         for host in SERVERS:
             self.start(f"sentinel-{host}", "redis-server", f"{host}/sentinel.conf", "--sentinel")
         self.await_replicas()
-        self.shell("configs/make-certs.sh certs --host 10.0.0.21")
         for host in NODES:
             self.write(f"{host}.toml", file_in_guide("/etc/lockgate/lockgate.toml").replace(NODES[0], host).replace("0.0.0.0", host))
-        # Two runbooks are about features that the guide leaves off.
-        features = {
-            "LOCKGATE_AUDIT__FILE": "audit.jsonl",
-            "LOCKGATE_LISTEN_TLS": "127.0.0.1:7390",
-            "LOCKGATE_TLS__CERT": "certs/server.crt",
-            "LOCKGATE_TLS__KEY": "certs/server.key",
-        }
+        # The runbooks use the admin server on the loopback, and an audit log, which the guide leaves off.
+        features = {"LOCKGATE_ADMIN": "127.0.0.1:7380", "LOCKGATE_AUDIT__FILE": "audit.jsonl"}
         for host, more in zip(NODES, (features, {"LOCKGATE_ADMIN": "off"})):
             self.start(host, "lockgate", "serve", "--config", f"{host}.toml", **self.secrets, **more)
         eventually("two nodes", lambda: all(len(ask(host, 7379, "LOCK.NODES")) == 2 for host in NODES))
@@ -164,27 +158,22 @@ class Deployment:
         assert status == 1 and reason in output, f"{command}: exit status {status}\n{output}"
 
     def follow(self, command):
-        """Runs a runbook's command with the hosts and credentials that docs/runbooks/README.md says to add."""
+        """Runs a runbook's command with the hosts and credentials that docs/operate/troubleshooting.md says to add."""
         master = self.master()
         variables = {"REDISCLI_AUTH": ADMIN_PASSWORD, "LOCKGATE_CONNECT": f"redis://admin:{ADMIN_PASSWORD}@{NODES[0]}:7379"}
         if command.startswith("redis-cli"):
-            command = re.sub(r"\b(replica|wrong-master) -p", f"{self.replicas()[0]} -p", command)
+            command = re.sub(r"\bwrong-master -p", f"{self.replicas()[0]} -p", command)
             command = re.sub(r"REPLICAOF \S+", f"REPLICAOF {master}", command)
             host = "" if " -h " in command else f"-h {NODES[0] if '-p 7379' in command else master}"
             command = command.replace("redis-cli", f"redis-cli -e {host} --user admin")
             # The machine's limit on open files may be too low for the example.
             command = re.sub(r"maxclients \d+", "maxclients 900", command)
             command = command.replace("old-password", "change-me-app")
-            if "--latency-history" in command:
-                # It runs until it is interrupted.
-                command = f"timeout 1 {command}; [ $? = 124 ]"
         elif command.startswith("curl"):
             command += " --fail-with-body"
-        elif command.startswith(("lockgate check", "lockgate ping")):
+        elif command.startswith(("lockgate check", "lockgate config", "lockgate ping")):
             variables = self.secrets
             command = command.replace("/etc/lockgate/lockgate.toml", f"{NODES[0]}.toml")
-        elif command.startswith("configs/redis/failover-drill.sh"):
-            command = command.replace("127.0.0.1:26379", SERVERS[0]).replace("127.0.0.1:7379", NODES[0])
         elif command.startswith(("systemctl", "journalctl")):
             unit = re.search(r"lockgate\S*", command)[0]
             assert (ROOT / f"configs/systemd/{unit}.service").exists(), command
@@ -236,15 +225,9 @@ def prepare_incidents(deployment):
 
 
 def check_runbooks(deployment):
-    for page in sorted(RUNBOOKS.glob("*.md")):
-        if page.name == "restore.md":
-            continue
+    for page in (*sorted(RUNBOOKS.glob("*.md")), ROOT / "docs/operate/troubleshooting.md"):
         prepare_incidents(deployment)
         for command in commands_in(page.read_text()):
-            if "failover-drill.sh" in command:
-                # check_guide has run it. A second failover would add a quarter of a minute.
-                assert re.search(r"drill.sh( --\S+ \S+)+", command)[0] in GUIDE, command
-                continue
             if "CLIENT KILL ADDR" in command:
                 with redis.Redis(NODES[0], 7379, username="admin", password=ADMIN_PASSWORD, single_connection_client=True) as intruder:
                     assert deployment.follow(re.sub(r"\S+$", intruder.client_info()["addr"], command)).strip() == "1"
@@ -255,7 +238,7 @@ def check_runbooks(deployment):
 
 def check_restore(deployment):
     """The runbook's steps around its commands. Those for containers are run by tests/kubernetes."""
-    page = (RUNBOOKS / "restore.md").read_text().partition("### In the deployment kit")[0]
+    page = (ROOT / "docs/operate/backup.md").read_text().partition("### In the deployment kit")[0]
     master = deployment.master()
     replicas = deployment.replicas()
     ask(master, 6379, "SET", "fruit", "apple")

@@ -256,7 +256,7 @@ class Manifests:
         self.ask(self.master(), "SET", "fruit", "pear")
 
     def restore(self):
-        """Follows docs/runbooks/restore.md."""
+        """Follows docs/operate/backup.md."""
         self.namespace.kubectl("scale", "statefulset/redis", "--replicas=0")
         eventually("Redis has stopped", lambda: not self.namespace.kubectl("get", "pods", "-l", "app=redis", "-o", "name"))
         job = (CONFIGS / "kubernetes/examples/restore.yaml").read_text().replace("image: lockgate-backup", f"image: {self.options.backup_image}")

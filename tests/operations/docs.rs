@@ -162,22 +162,32 @@ fn shell_commands(text: &str) -> Vec<String> {
     text.lines().filter_map(|line| line.trim_start().strip_prefix("$ ")).map(str::to_owned).collect()
 }
 
+/// The text from the heading with this anchor to the next heading.
+fn section(text: &str, anchor: &str) -> Option<String> {
+    let prose = prose(text);
+    let mut sections = prose.split("\n#").map(|section| format!("#{section}"));
+    sections.find(|section| anchors(section).contains(anchor))
+}
+
 #[test]
 fn every_alert_has_a_runbook_whose_commands_exist() {
     let root = tools::source_dir();
     let alerts = read(&root.join("configs/prometheus/alerts.yml"));
-    let index = read(&root.join("docs/runbooks/README.md"));
-    let mut name = "";
+    let troubleshooting = root.join("docs/operate/troubleshooting.md");
+    let index = read(&troubleshooting);
+    let mut name = String::new();
     for line in alerts.lines().map(str::trim) {
         if let Some(alert) = line.strip_prefix("- alert: ") {
-            name = alert;
-        } else if let Some(page) = line.strip_prefix("runbook: ") {
-            assert!(read(&root.join(page)).contains(&format!("`{name}`")), "{page} does not tell of {name}");
-            let row = index
-                .lines()
-                .find(|row| row.contains(&format!("`{name}`")))
-                .unwrap_or_else(|| panic!("{name} is not in the index"));
-            assert!(row.contains(page.rsplit('/').next().unwrap()), "{row} leads elsewhere than {page}");
+            name = format!("`{alert}`");
+        } else if let Some(link) = line.strip_prefix("runbook: ") {
+            let (page, anchor) = link.split_once('#').map_or((link, None), |(page, anchor)| (page, Some(anchor)));
+            let text = read(&root.join(page));
+            let runbook = anchor.map_or(Some(text.clone()), |anchor| section(&text, anchor));
+            assert!(runbook.is_some_and(|runbook| runbook.contains(&name)), "{link} does not name {name}");
+            let entry = index.lines().find(|line| line.contains(&name));
+            let entry = entry.unwrap_or_else(|| panic!("troubleshooting.md does not name {name}"));
+            let file = page.rsplit('/').next().unwrap();
+            assert!(troubleshooting.ends_with(file) || entry.contains(file), "{entry} does not lead to {link}");
         }
     }
 
@@ -187,7 +197,8 @@ fn every_alert_has_a_runbook_whose_commands_exist() {
     let known: BTreeSet<String> =
         wire.run("COMMAND LIST").items().iter().map(|name| name.text().to_ascii_uppercase()).collect();
     let backup = read(&root.join("configs/backup/lockgate-backup"));
-    for page in pages(&root.join("docs/runbooks")) {
+    let runbooks = [pages(&root.join("docs/runbooks")), vec![troubleshooting, root.join("docs/operate/backup.md")]];
+    for page in runbooks.concat() {
         for line in shell_commands(&read(&page)) {
             let args: Vec<&str> = line.split_whitespace().collect();
             let exists = match args.as_slice() {

@@ -1,4 +1,4 @@
-# Restores the newest backup into the volume of one Redis, which must not run. docs/runbooks/restore.md has the steps.
+# Restores the newest backup into the volume of one Redis, which must not run. docs/operate/backup.md has the steps.
 # The backups and the data belong to different users, so one container unpacks the backup and another puts it in place.
 apiVersion: batch/v1
 kind: Job

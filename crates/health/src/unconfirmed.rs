@@ -17,7 +17,7 @@ impl HealthReport {
             let penalty = if cut_off_masters.len() == *masters { DOWN_PENALTY } else { UNCONFIRMED_SHARD_PENALTY };
             let message = format!(
                 "this node acknowledges no leases on {}, because {MasterUnconfirmed}; check the network, and see \
-                 docs/runbooks/split-brain.md",
+                 docs/operate/troubleshooting.md#split-brain",
                 cut_off_masters.join(", ")
             );
             reasons.push(HealthReason { code: "unconfirmed", penalty, message });

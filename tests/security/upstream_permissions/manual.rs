@@ -58,7 +58,7 @@ fn the_manual_has_the_current_list() {
 
 #[test]
 fn the_users_of_the_sentinel_guide_have_the_current_list() {
-    let page = std::fs::read_to_string(tools::source_dir().join("docs/deploy/sentinel.md")).unwrap();
+    let page = std::fs::read_to_string(tools::source_dir().join("docs/deploy/production.md")).unwrap();
     let assert_has_rules = |name: &str, user: fn(&Permission) -> Need| {
         let line = page.lines().find(|line| line.starts_with(&format!("user {name} "))).unwrap();
         for rule in rules(user, &[Need::Required, Need::Optional]) {

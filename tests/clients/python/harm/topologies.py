@@ -49,7 +49,7 @@ class Topology:
         self.restore([None] * len(self.masters))
 
     def restore(self, backups):
-        """Follows docs/runbooks/restore.md."""
+        """Follows docs/operate/backup.md."""
         for server in [*self.replicas, *self.masters]:
             server.kill()
         for master, backup in zip(self.masters, backups, strict=True):
