@@ -1,7 +1,7 @@
 -- Changes the roster of the nodes that keep leases, if every named field has the expected value, and reads it.
 -- KEYS: roster, notes
--- ARGV: what to do with the notes: '' | 'post' | 'delete' | 'exempt' (nothing, and ignore maxmemory), this node, its notes, then for each field: its name, the expected value and
---   the new one ('' for no field)
+-- ARGV: what to do with the notes: '' | 'post' | 'delete' | 'exempt' (nothing, and ignore maxmemory), this node, its notes,
+--   then for each field: its name, the expected value and the new one ('' for no field)
 -- Returns: 1 changed or 0 not, followed by the roster's fields and values
 local roster, notes = KEYS[1], KEYS[2]
 local NOTES_LIFETIME_MS = 600000

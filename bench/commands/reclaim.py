@@ -16,6 +16,7 @@ from reclaim_figures import (
     recovery,
     report,
     resharding,
+    strict,
     takeover,
 )
 from side_by_side import machine, servers
@@ -56,7 +57,18 @@ def measure_takeover(binary: Path, options: argparse.Namespace) -> str:
     return report.takeover_tables(options.keys, few, many)
 
 
-PARTS = {"reclaim": measure_reclaim, "resharding": measure_resharding, "messages": measure_messages, "stop": measure_stop, "takeover": measure_takeover}
+def measure_strict(binary: Path, options: argparse.Namespace) -> str:
+    return strict.tables(strict.measure(binary, False, options.rounds), strict.measure(binary, True, options.rounds))
+
+
+PARTS = {
+    "reclaim": measure_reclaim,
+    "resharding": measure_resharding,
+    "messages": measure_messages,
+    "stop": measure_stop,
+    "takeover": measure_takeover,
+    "strict": measure_strict,
+}
 
 
 def parse_options() -> argparse.Namespace:

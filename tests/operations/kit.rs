@@ -96,6 +96,13 @@ fn chart(values: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
+/// The settings in the pod's environment. Those that come from secrets or from the pod have no literal value, and are left out.
+fn literal_variables(rendered: &str) -> impl Iterator<Item = (String, &str)> {
+    let lines = rendered.lines().filter_map(|line| line.trim().strip_prefix("- { name: LOCKGATE_"));
+    let variables = lines.filter_map(|line| line.trim_end_matches(" }").split_once(", value: "));
+    variables.map(|(name, value)| (format!("LOCKGATE_{name}"), value.trim_matches('"')))
+}
+
 #[test]
 fn the_helm_chart_makes_what_kubernetes_and_lockgate_take() {
     let folder = tempfile::tempdir().unwrap();
@@ -115,12 +122,7 @@ fn the_helm_chart_makes_what_kubernetes_and_lockgate_take() {
         std::fs::write(&file, settings.join("\n")).unwrap();
         let mut check = Command::new(env!("CARGO_BIN_EXE_lockgate"));
         check.args(["config", "check", "--config"]).arg(file);
-        // Variables that come from secrets or from the pod have no literal value, and are skipped.
-        for line in rendered.lines().filter_map(|line| line.trim().strip_prefix("- { name: LOCKGATE_")) {
-            if let Some((name, value)) = line.trim_end_matches(" }").split_once(", value: ") {
-                check.env(format!("LOCKGATE_{name}"), value.trim_matches('"'));
-            }
-        }
+        check.envs(literal_variables(&rendered));
         let states = ["STATE_DIR, value: /var/lib/lockgate/terraform", "mountPath: /var/lib/lockgate/terraform"];
         for file in ["tls.crt", "tls.key", "users.acl", "TERRAFORM__TOKEN", "claimName: states"].iter().chain(&states) {
             assert_eq!(rendered.contains(file), at == 1, "{file} in:\n{rendered}");
@@ -128,6 +130,20 @@ fn the_helm_chart_makes_what_kubernetes_and_lockgate_take() {
         if at == 0 {
             run(check.env("LOCKGATE_ADMIN_TOKEN", "from a secret"));
         }
+    }
+}
+
+#[test]
+fn the_helm_chart_turns_on_strict_failover() {
+    for (is_enabled, max_ttl) in [(false, "30s"), (true, "30s"), (true, "10s")] {
+        let values = format!("strictFailover.enabled={is_enabled},strictFailover.maxTtl={max_ttl}");
+        let rendered = chart(&["upstream=redis://redis:6379", &values]).unwrap();
+        let mut check = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+        check.args(["config", "check"]).env("LOCKGATE_ADMIN_TOKEN", "from a secret").envs(literal_variables(&rendered));
+        let output = check.output().unwrap();
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success(), "{text}");
+        assert_eq!(text.contains("failover.strict") && text.contains(max_ttl), is_enabled, "{text}");
     }
 }
 

@@ -34,6 +34,7 @@ mod slot_moves;
 mod stalled_master;
 mod stalled_moves;
 mod stop_in_outage;
+mod strict;
 mod successive_holders;
 mod takeover;
 mod topologies;

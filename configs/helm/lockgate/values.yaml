@@ -10,6 +10,12 @@ upstreamSecret: ""
 # but not served in order, and a library's other locks get neither.
 fair: []
 
+# No LOCK.* lock gets a second holder, even if a Lockgate pod and the Redis master fail together. After such a failure, and on a new Redis,
+# no such lock is granted for maxTtl, which is also the default and longest lease. It replaces max_ttl and default_ttl in config.
+strictFailover:
+  enabled: false
+  maxTtl: 30s
+
 image:
   repository: lockgate
   # Empty is the chart's appVersion.

@@ -80,6 +80,11 @@ spec:
             - { name: LOCKGATE_NODES__ANNOUNCE_TLS, value: "{{ $host }}:{{ .Values.tls.port }}" }
             {{- end }}
             {{- end }}
+            {{- if .Values.strictFailover.enabled }}
+            - { name: LOCKGATE_FAILOVER__STRICT, value: "true" }
+            - { name: LOCKGATE_MAX_TTL, value: {{ .Values.strictFailover.maxTtl | quote }} }
+            - { name: LOCKGATE_DEFAULT_TTL, value: {{ .Values.strictFailover.maxTtl | quote }} }
+            {{- end }}
             {{- if .Values.users.secret }}
             - { name: LOCKGATE_ACL__FILE, value: /run/lockgate/users/users.acl }
             {{- end }}

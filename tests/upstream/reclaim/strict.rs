@@ -1,0 +1,189 @@
+//! With `failover.strict`, a lock has no second holder although its node and the master fail together.
+
+use super::client::{Client, FAILOVER_TIMEOUT, key};
+use super::deployment::{Deployment, LONG_GRACE};
+use super::upstream::{Failure, Topology, Upstream};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually, poll_until};
+use std::time::{Duration, Instant};
+
+/// A guard of this length does not end during a test.
+const LONG_GUARD: &str = "failover.strict = true\nmax_ttl = '10m'\n";
+const GRACE: &str = "failover.grace = '1s'\n";
+
+/// Ends the guard in the way that health names.
+fn end_guard(deployment: &Deployment) {
+    let mut master = deployment.upstream.master().side_wire();
+    for roster in master.run("KEYS lockgate:nodes*").items() {
+        master.run(&format!("HDEL {} guard", roster.text()));
+    }
+}
+
+/// Starts two nodes, and ends the guard of the new servers.
+fn start(topology: Topology, config: &str) -> Deployment {
+    let deployment = Deployment::start_with(Upstream::start(topology), 2, config);
+    for mut client in deployment.clients() {
+        eventually("the first guard has ended", || {
+            end_guard(&deployment);
+            client.try_call(&["LOCK.ACQUIRE", &key("probe"), "probe", "TTL", "1"]).ok()
+        });
+    }
+    deployment
+}
+
+/// Repeats a rival's call until it is granted or a guard refuses it.
+fn ask_until_decided(client: &mut Client, name: &str) -> Result<i64, String> {
+    let ask = || match client.try_call(&["LOCK.ACQUIRE", &key(name), "rival", "TTL", "1000"]) {
+        Ok(Reply::Int(fence)) => Some(Ok(fence)),
+        Err(error) if error.contains("restart guard") => Some(Err(error)),
+        _ => None,
+    };
+    poll_until(FAILOVER_TIMEOUT, ask).expect("the call is granted or guarded")
+}
+
+fn assert_guard_after_double_failure(topology: Topology, failure: Failure) {
+    let mut deployment = start(topology, &format!("{LONG_GUARD}{GRACE}"));
+    let [mut doomed, mut survivor] = deployment.clients();
+    deployment.upstream.stop_replication();
+    survivor.acquire("restored", "bob");
+    let fence = doomed.acquire("lost", "ann");
+    deployment.nodes[0].kill();
+    deployment.upstream.fail(failure);
+
+    let refusal = ask_until_decided(&mut survivor, "never used").unwrap_err();
+    assert!(refusal.starts_with("UNAVAILABLE"), "{refusal}");
+    assert!(!matches!(survivor.try_call(&["LOCK.ACQUIRE", &key("lost"), "rival"]), Ok(Reply::Int(_))));
+    let health = format!(
+        "{:?}",
+        survivor.run("LOCK.HEALTH").field("reasons").items().iter().map(Reply::text).collect::<Vec<_>>()
+    );
+    assert!(health.contains("restart_guard") || health.contains("restart guard"), "{health}");
+    assert_eq!(survivor.run("SET {b}data 1").text(), "OK");
+    assert_eq!(survivor.run(&format!("LOCK.EXTEND {} bob 60000", key("restored"))), Reply::Int(1));
+
+    let mut waiter =
+        deployment.enqueue(1, "restored", "cem", &format!("LOCK.ACQUIRE {} cem WAIT 60000", key("restored")));
+    survivor.release("restored", "bob");
+    waiter.assert_no_pending_reply();
+    end_guard(&deployment);
+    assert!(waiter.reply().int() > fence);
+}
+
+#[test]
+fn a_double_failure_on_one_server_begins_a_guard() {
+    assert_guard_after_double_failure(Topology::Single, Failure::EmptyRestart);
+}
+
+#[test]
+fn a_double_failure_under_sentinel_begins_a_guard() {
+    assert_guard_after_double_failure(Topology::Sentinel, Failure::Crash);
+}
+
+#[test]
+fn a_double_failure_in_a_cluster_begins_a_guard() {
+    assert_guard_after_double_failure(Topology::Cluster, Failure::Crash);
+}
+
+fn assert_no_guard_after_single_failures(topology: Topology, failure: Failure) {
+    let mut deployment = start(topology, &format!("{LONG_GUARD}{GRACE}").replace("'1s'", "'10s'"));
+    deployment.client(0).acquire("held", "ann");
+    for node in 0..2 {
+        deployment.stop_node(node);
+        deployment.restart_node(node);
+        ask_until_decided(&mut deployment.client(node), &format!("restarted:{node}")).unwrap();
+        deployment.await_discovery();
+    }
+    deployment.upstream.stop_replication();
+    deployment.upstream.fail(failure);
+    for (node, mut client) in deployment.clients().into_iter().enumerate() {
+        ask_until_decided(&mut client, &format!("recovered:{node}")).unwrap();
+        client.assert_held("held", "ann");
+    }
+}
+
+#[test]
+fn a_rolling_update_and_a_restart_of_one_server_begin_no_guard() {
+    assert_no_guard_after_single_failures(Topology::Single, Failure::EmptyRestart);
+}
+
+#[test]
+fn a_rolling_update_and_a_sentinel_failover_begin_no_guard() {
+    assert_no_guard_after_single_failures(Topology::Sentinel, Failure::Crash);
+}
+
+#[test]
+fn a_rolling_update_and_a_cluster_failover_begin_no_guard() {
+    assert_no_guard_after_single_failures(Topology::Cluster, Failure::Crash);
+}
+
+#[test]
+fn a_node_that_cannot_see_failovers_grants_nothing_and_forwards_data() {
+    let server = RedisServer::start();
+    server.wire().run("ACL SETUSER default -info");
+    let node = Lockgate::for_server_with(&server, &format!("{LONG_GUARD}{LONG_GRACE}"));
+    node.await_log("does not show its failovers");
+    let mut client = Client::new(&node);
+    let refusal = client.try_call(&["LOCK.ACQUIRE", "job", "ann"]).unwrap_err();
+    assert!(refusal.contains("turn failover.strict off"), "{refusal}");
+    assert_eq!(client.run("SET data 1").text(), "OK");
+}
+
+#[test]
+fn the_embedded_server_syncs_every_write_instead_of_a_guard() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Lockgate::serve(&[], Some(&format!("data_dir = {:?}\n{LONG_GUARD}", folder.path())));
+    let mut client = Client::new(&node);
+    ask_until_decided(&mut client, "job").unwrap();
+    assert_eq!(client.run("CONFIG GET appendfsync").items()[1].text(), "always");
+}
+
+/// Kills a master and the node of a fresh lock `count` times. Returns how often a rival got the lock within its lease.
+fn count_second_holders(topology: Topology, is_strict: bool, lease: Duration, count: usize) -> usize {
+    let lease_ms = lease.as_millis();
+    let config = format!("failover.strict = {is_strict}\nmax_ttl = '{lease_ms}ms'\ndefault_ttl = '1s'\n{GRACE}");
+    let mut deployment = start(topology, &config);
+    let is_granted_twice = |round: &usize| {
+        let (name, node) = (format!("job:{round}"), round % 2);
+        (0..2).for_each(|node| _ = deployment.await_grants(node));
+        deployment.upstream.stop_replication();
+        let sent_at = Instant::now();
+        assert!(deployment.client(node).run(&format!("LOCK.ACQUIRE {} ann TTL {lease_ms}", key(&name))).int() > 0);
+        deployment.nodes[node].kill();
+        deployment.upstream.fail(if fastrand::bool() { Failure::Crash } else { Failure::EmptyRestart });
+        // The rival asks the survivor, or the node that has come back.
+        let asked = if fastrand::bool() { node } else { 1 - node };
+        (asked == node).then(|| deployment.restart_node(node));
+        let mut rival = deployment.client(asked);
+        poll_until(FAILOVER_TIMEOUT, || ask_until_decided(&mut rival, &name).ok()).expect("the guard ends");
+        let is_granted_twice = sent_at.elapsed() < lease;
+        deployment.upstream.repair();
+        (asked != node).then(|| deployment.restart_node(node));
+        is_granted_twice
+    };
+    (0..count).filter(is_granted_twice).count()
+}
+
+#[test]
+fn a_guard_ends_when_the_lost_lease_has_ended() {
+    assert_eq!(count_second_holders(Topology::Single, true, Duration::from_secs(4), 1), 0);
+}
+
+/// `LOCKGATE_FAILOVERS` sets the number of double failures, which the topologies share.
+#[test]
+#[ignore = "takes minutes; part of `make test-long`"]
+fn many_double_failures_give_second_holders_only_without_the_setting() {
+    const LEASE: Duration = Duration::from_secs(8);
+    const CONTROL_COUNT: usize = 4;
+    let total: usize = std::env::var("LOCKGATE_FAILOVERS").map_or(100, |count| count.parse().unwrap());
+    let topologies = [Topology::Single, Topology::Sentinel, Topology::Cluster];
+    std::thread::scope(|scope| {
+        for topology in topologies {
+            scope.spawn(move || {
+                let count = total.div_ceil(topologies.len());
+                let control = count_second_holders(topology, false, LEASE, CONTROL_COUNT);
+                let strict = count_second_holders(topology, true, LEASE, count);
+                println!("{topology:?}: {control} second holders in {CONTROL_COUNT} by default, {strict} in {count} if strict");
+                assert!(control > 0 && strict == 0);
+            });
+        }
+    });
+}
