@@ -78,7 +78,7 @@ fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
         }
         CliCommand::Learn { duration, json, connect } => {
             let config = load_config(sources)?.config;
-            learn::detect_lock_keys(&select(&connect)?, duration, &config.lock_keys, json)
+            learn::detect_lock_keys(&select(&connect)?, duration, &config, json)
         }
         CliCommand::Top { every, json, connect } => top::run_top_command(&resolve(&connect)?, every, json),
         CliCommand::Status { json, connect } => status::print_status(&select(&connect)?, json),

@@ -40,5 +40,6 @@ pub(super) fn has_long_locks(rules: &[RuleConfig], key: &[u8]) -> bool {
 
 /// The `--fair` flag for `pattern`, quoted for a shell.
 pub(super) fn fair_flag(pattern: &str) -> String {
-    format!("--fair '{}'", pattern.replace('\'', r"'\''"))
+    // A separate argument that starts with a dash would be taken for a flag.
+    format!("--fair{}'{}'", if pattern.starts_with('-') { '=' } else { ' ' }, pattern.replace('\'', r"'\''"))
 }

@@ -43,7 +43,11 @@ pub(super) struct LockRow {
 impl LockRow {
     /// The owner for a table; not escaped.
     pub(super) fn describe_owner(&self) -> &[u8] {
-        if self.is_free { b"(free, frozen)" } else { &self.owner }
+        match self.is_free {
+            true if self.frozen_by.is_some() => b"(free, frozen)",
+            true => b"(free)",
+            false => &self.owner,
+        }
     }
 
     pub(super) fn to_json(&self) -> serde_json::Value {
@@ -302,7 +306,7 @@ fn add_contended_locks(client: &mut BlockingClient, snapshot: &mut Snapshot, now
 fn parse_lock_row(value: &Value<'_>, now_ms: u64) -> Option<LockRow> {
     Some(LockRow {
         key: map_bytes(value, "key")?,
-        is_free: false,
+        is_free: map_u64(value, "held") == Some(0),
         frozen_by: map_bytes(value, "frozen_by"),
         frozen_reason: map_bytes(value, "frozen_reason"),
         owner: describe_holders(value).unwrap_or_default(),

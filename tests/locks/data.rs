@@ -8,6 +8,7 @@ mod listing;
 mod pauses;
 mod programs;
 mod recovery;
+mod watched;
 
 const LEASE_MS: &str = "3600000";
 const RELEASE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";

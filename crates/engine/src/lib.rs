@@ -71,7 +71,7 @@ pub use reclaim_state::ReclaimStatus;
 pub use renewal::{KeepaliveLocks, LostLock};
 pub use reply::LockReply;
 pub use reports::Metrics;
-pub use service::LockService;
+pub use service::{DryRun, LockService, SeenCall};
 pub use settings::{
     ConnectionPermit, DeadlockMode, FailoverSettings, LiveSetting, LockKeyRule, LockKeyRules, LockLimits, LockSettings,
     MasterMode, ReloadableRules, RuleCounts, RuleEffect, UserLimits, UserQuota, rejoin_ms,

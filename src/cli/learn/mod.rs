@@ -10,35 +10,37 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
+use self::protection::Judge;
 use super::client::{ServerTarget, fail_on_error_reply};
 use super::output::{CliResult, fail, print, print_json};
 use super::table::format_duration_ms;
 use super::traffic::TrafficAnalysis;
-use lockgate_config::RuleConfig;
+use lockgate_config::Config;
 use lockgate_telemetry::log::print_error;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to check for Ctrl-C.
 const CTRL_C_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Watches for `duration` and prints the report, with advice on the configured `rules`.
-pub(super) fn detect_lock_keys(
-    server: &ServerTarget,
-    duration: Duration,
-    rules: &[RuleConfig],
-    as_json: bool,
-) -> CliResult {
-    let traffic = observe_traffic(server, duration).map_err(|error| fail(server.diagnose_error(&error)))?.finish();
+/// Watches for `duration` and prints the report, with advice on the rules of `config`.
+pub(super) fn detect_lock_keys(server: &ServerTarget, duration: Duration, config: &Config, as_json: bool) -> CliResult {
+    let (mut judge, rules) = (Judge::new(config), &config.lock_keys);
+    let mut analysis =
+        observe_traffic(server, duration, &mut judge).map_err(|error| fail(server.diagnose_error(&error)))?;
+    analysis.finish_call().inspect(|call| judge.observe(call));
+    judge.check_waiters(&analysis);
+    let traffic = analysis.finish();
+    let verdicts: Vec<_> = traffic.locks.iter().map(|group| judge.judge(group, &traffic.calls)).collect();
     if !as_json {
-        return print(&report::format_report(&traffic, rules));
+        return print(&report::format_report(&traffic, &verdicts, rules));
     }
-    for warning in report::try_lock_warnings(&traffic, rules) {
+    for warning in report::warnings(&traffic, rules) {
         print_error(format_args!("warning: {warning}"));
     }
-    print_json(report::report_json(&traffic, rules))
+    print_json(report::report_json(&traffic, &verdicts, rules))
 }
 
-fn observe_traffic(server: &ServerTarget, duration: Duration) -> io::Result<TrafficAnalysis> {
+fn observe_traffic(server: &ServerTarget, duration: Duration, judge: &mut Judge<'_>) -> io::Result<TrafficAnalysis> {
     let mut client = server.connect(CONNECT_TIMEOUT)?;
     fail_on_error_reply(&client.call(&[b"MONITOR"])?)?;
     if io::stderr().is_terminal() {
@@ -49,17 +51,18 @@ fn observe_traffic(server: &ServerTarget, duration: Duration) -> io::Result<Traf
     let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
     signals.thread_block()?;
     let interrupts = SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-    let (deadline, mut analysis) = (Instant::now() + duration, TrafficAnalysis::default());
+    let (deadline, mut analysis) = (Instant::now() + duration, TrafficAnalysis::new());
     let mut next_check_at = Instant::now();
     loop {
         if Instant::now() >= next_check_at {
             if Instant::now() >= deadline || matches!(interrupts.read_signal(), Ok(Some(_))) {
                 return Ok(analysis);
             }
+            judge.check_waiters(&analysis);
             next_check_at = deadline.min(Instant::now() + CTRL_C_POLL_INTERVAL);
         }
         match client.read_frame(next_check_at) {
-            Ok(frame) => analysis.record_monitor_frame(&frame),
+            Ok(frame) => analysis.record_monitor_frame(&frame).iter().for_each(|call| judge.observe(call)),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {}
             Err(error) => return Err(error),
         }

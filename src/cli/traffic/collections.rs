@@ -1,13 +1,14 @@
-//! Detects locks in hashes and sorted sets. A script tests the key, stores a token from its arguments and sets an expiry, and a later call
-//! that carries the token removes it. Job queues set no expiry, and rate limiters never remove a token by name. A field that
+//! Searches for what might be locks in hashes and sorted sets. A script tests the key, stores a token from its arguments and sets an expiry,
+//! and a later call that carries the token removes it. Job queues set no expiry, and rate limiters never remove a token by name. A field that
 //! `HSETNX` creates and `HDEL` removes is a lock too.
 
 use std::collections::HashMap;
 
 use super::group::{KeyType, LockKeyGroup, LockUsage};
-use super::key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
+use super::key_pattern::{Keys, MAX_TRACKED_KEYS, find_families};
 use super::monitor_line::MonitorLine;
-use lockgate_core::detect::{KeyScope, starts_with_uuid};
+use super::rule_pattern::DataKeys;
+use lockgate_core::detect::starts_with_uuid;
 
 /// Bounds the memory for tokens that are never removed, as those of a rate limiter.
 const MAX_TRACKED_TOKENS: usize = 200_000;
@@ -21,7 +22,7 @@ pub fn is_redisson_holder(field: &[u8]) -> bool {
 }
 
 #[derive(Default)]
-struct CollectionStats {
+pub(super) struct CollectionStats {
     key_type: KeyType,
     usage: LockUsage,
     /// When each present token was stored.
@@ -160,20 +161,22 @@ impl CollectionLocks {
         }
     }
 
-    pub(super) fn lock_groups(&self, end_us: u64) -> Vec<LockKeyGroup> {
-        let groups =
-            group_by_pattern(&self.stats_by_key, |_| Some(b"")).into_iter().filter(|(_, keys)| looks_like_lock(keys));
-        let summarize = |(pattern, keys): (String, Vec<(&[u8], &CollectionStats)>)| {
-            let usage: Vec<_> = keys.iter().map(|(name, key)| (*name, &key.usage)).collect();
-            let group = LockKeyGroup::summarize(pattern, &usage, end_us);
-            let is_detectable = keys.iter().any(|(_, key)| key.has_known_layout)
-                || group.failed_attempts > 0
-                || !KeyScope::Undetected.needs_exclusion(&group.example_key);
-            let has_field_locks = keys.iter().all(|(_, key)| key.has_field_locks);
-            LockKeyGroup { key_type: keys[0].1.key_type, is_detectable, has_field_locks, ..group }
-        };
-        groups.map(summarize).collect()
+    pub(super) fn lock_keys(&self) -> Keys<'_, CollectionStats> {
+        let keys = self.stats_by_key.iter().map(|(name, key)| (&name[..], key)).collect();
+        let families = find_families(keys, |_| Some(b""), &DataKeys::default()).into_iter();
+        families.filter(|family| looks_like_lock(&family.keys)).flat_map(|family| family.keys).collect()
     }
+}
+
+pub(super) fn summarize(keys: Keys<'_, CollectionStats>, data: &DataKeys<'_>, end_us: u64) -> Vec<LockKeyGroup> {
+    let families = find_families(keys, |_| Some(b""), data).into_iter();
+    let to_group = |family| {
+        let group = LockKeyGroup::summarize(&family, |key: &CollectionStats| &key.usage, end_us);
+        let has_field_locks = family.keys.iter().all(|(_, key)| key.has_field_locks);
+        let is_fit_for_rule = group.is_fit_for_rule && !has_field_locks;
+        LockKeyGroup { key_type: family.keys[0].1.key_type, has_field_locks, is_fit_for_rule, ..group }
+    };
+    families.map(to_group).collect()
 }
 
 fn looks_like_lock(keys: &[(&[u8], &CollectionStats)]) -> bool {

@@ -1,5 +1,6 @@
 //! The results of the traffic analysis.
 
+use super::key_pattern::KeyFamily;
 use super::retries::{Retries, count_retried_and_tried_once};
 
 /// Statistics for keys of one family, such as `order:1` and `order:2`.
@@ -10,7 +11,7 @@ pub struct LockKeyGroup {
     /// The name of one key that matches the pattern.
     pub example_key: Vec<u8>,
     pub key_type: KeyType,
-    pub key_count: usize,
+    pub names: Vec<Vec<u8>>,
     pub acquire_count: u64,
     /// Acquire attempts that found the lock held. They measure the traffic wasted on polling.
     pub failed_attempts: u64,
@@ -21,10 +22,8 @@ pub struct LockKeyGroup {
     pub median_hold_us: Option<u64>,
     /// Lockgate already queues requests for these keys.
     pub is_queued_by_lockgate: bool,
-    /// A rule with `detect` finds these locks.
-    pub is_detectable: bool,
-    /// Some were taken without an expiry.
-    pub lacks_expiry: bool,
+    /// The pattern matches no key that was used as data.
+    pub is_fit_for_rule: bool,
     /// Each lock is a field of the key, and not a key of its own.
     pub has_field_locks: bool,
 }
@@ -61,15 +60,17 @@ pub(super) struct LockUsage {
 
 impl LockKeyGroup {
     /// `end_us` is the time of the last observed command.
-    pub(super) fn summarize(pattern: String, keys: &[(&[u8], &LockUsage)], end_us: u64) -> LockKeyGroup {
+    pub(super) fn summarize<T>(family: &KeyFamily<'_, T>, usage_of: fn(&T) -> &LockUsage, end_us: u64) -> LockKeyGroup {
+        let keys: Vec<_> = family.keys.iter().map(|(name, key)| (*name, usage_of(key))).collect();
         let mut hold_times_us: Vec<u64> = keys.iter().flat_map(|(_, key)| key.hold_times_us.iter().copied()).collect();
         hold_times_us.sort_unstable();
         let retries: Vec<&Retries> = keys.iter().map(|(_, key)| &key.retries).collect();
         let (retried, tried_once) = count_retried_and_tried_once(&retries, end_us);
         LockKeyGroup {
-            pattern,
+            pattern: family.pattern.clone(),
+            is_fit_for_rule: family.is_fit_for_rule,
             example_key: keys.iter().map(|(name, _)| *name).min().unwrap_or_default().to_vec(),
-            key_count: keys.len(),
+            names: keys.iter().map(|(name, _)| name.to_vec()).collect(),
             acquire_count: keys.iter().map(|(_, key)| key.acquire_count).sum(),
             failed_attempts: keys.iter().map(|(_, key)| key.acquire_attempts - key.acquire_count).sum(),
             retried,

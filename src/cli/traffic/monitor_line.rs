@@ -9,7 +9,9 @@ pub struct MonitorLine {
     pub timestamp_us: u64,
     pub db: u32,
     pub is_from_script: bool,
-    /// The command name in upper case, followed by its arguments.
+    /// The address of the client.
+    pub source: String,
+    /// The command name in upper case, followed by its arguments. `SETEX` and `PSETEX` are given as `SET`.
     pub args: Vec<Vec<u8>>,
 }
 
@@ -26,7 +28,14 @@ impl MonitorLine {
         let source = head.next()?;
         let mut args = inline::split_inline_command(&rest[end + 1..]).ok()?;
         args.first_mut()?.make_ascii_uppercase();
-        Some(MonitorLine { timestamp_us, db, is_from_script: source == "lua", args })
+        if let [name, _, lease, value] = &mut args[..]
+            && let Some(unit) = name.strip_suffix(b"SETEX").map(|unit| if unit == b"P" { b"PX" } else { b"EX" })
+        {
+            std::mem::swap(lease, value);
+            *name = b"SET".to_vec();
+            args.insert(3, unit.to_vec());
+        }
+        Some(MonitorLine { timestamp_us, db, is_from_script: source == "lua", source: source.to_owned(), args })
     }
 }
 
@@ -44,7 +53,8 @@ mod tests {
     fn a_monitor_line_is_parsed_with_its_escapes() {
         let line = MonitorLine::parse(br#"1700000000.12 [3 127.0.0.1:5000] "set" "k \"q\"" "\x00\xff\n" "NX""#);
         let args = [&b"SET"[..], b"k \"q\"", b"\0\xff\n", b"NX"].map(<[u8]>::to_vec).to_vec();
-        assert_eq!(line, Some(MonitorLine { timestamp_us: 1_700_000_000_120_000, db: 3, is_from_script: false, args }));
+        let (timestamp_us, source) = (1_700_000_000_120_000, "127.0.0.1:5000".to_owned());
+        assert_eq!(line, Some(MonitorLine { timestamp_us, db: 3, is_from_script: false, source, args }));
         let script = MonitorLine::parse(br#"1.000001 [0 lua] "GET" "k""#).expect("a line");
         assert!(script.is_from_script && script.timestamp_us == 1_000_001);
         assert!(MonitorLine::parse(br#"1.5 [0 [::1]:5000] "GET" "k""#).is_some(), "an IPv6 client");

@@ -6,8 +6,9 @@ use lockgate_store::companion::{FENCE_COUNTER_KEY, QUEUE_KEY_PREFIX};
 use lockgate_store::script::is_read_script;
 
 use super::group::{LockKeyGroup, LockUsage};
-use super::key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
+use super::key_pattern::{MAX_TRACKED_KEYS, find_families};
 use super::monitor_line::MonitorLine;
+use super::rule_pattern::DataKeys;
 
 /// What a command is for. The commands of a script have the purpose of its call.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -23,15 +24,10 @@ enum Purpose {
 }
 
 #[derive(Default)]
-struct QueuedKey {
-    lacks_expiry: bool,
-}
-
-#[derive(Default)]
 pub(super) struct NodeCommands {
     latest: Purpose,
     /// The keys of lock operations. How their clients use them is not visible.
-    queued_keys: HashMap<Vec<u8>, QueuedKey>,
+    queued_keys: HashMap<Vec<u8>, LockUsage>,
 }
 
 impl NodeCommands {
@@ -62,32 +58,30 @@ impl NodeCommands {
         for name in script_keys(args).iter().take(MAX_TRACKED_KEYS - self.queued_keys.len()) {
             self.queued_keys.entry(name.to_vec()).or_default();
         }
-        // With an empty value, a script only tests whether it may write.
-        if let [b"SET", name, [_, ..]] | [b"SET", name, [_, ..], b"NX"] = args
-            && let Some(key) = self.queued_keys.get_mut(*name)
-        {
-            key.lacks_expiry = true;
-        }
+    }
+
+    pub(super) fn is_in_lock_operation(&self) -> bool {
+        self.latest == Purpose::LockOperation
+    }
+
+    pub(super) fn queued_names(&self) -> impl Iterator<Item = &[u8]> {
+        self.queued_keys.keys().map(Vec::as_slice)
     }
 
     /// Marks the groups that have keys of lock operations, and adds those that have no others.
-    pub(super) fn add_queued_groups(&self, groups: &mut Vec<LockKeyGroup>, end_us: u64) {
-        let mut queued = group_by_pattern(&self.queued_keys, |_| Some(b""));
-        let mark = |group: &mut LockKeyGroup, keys: &[(&[u8], &QueuedKey)]| {
+    pub(super) fn add_queued_groups(&self, groups: &mut Vec<LockKeyGroup>, data: &DataKeys<'_>, end_us: u64) {
+        let keys = self.queued_keys.iter().map(|(name, usage)| (&name[..], usage)).collect();
+        let indexes: HashMap<_, _> = groups.iter().enumerate().map(|(at, group)| (group.pattern.clone(), at)).collect();
+        for family in find_families(keys, |_| Some(b""), data) {
+            let queued = LockKeyGroup::summarize(&family, |usage| usage, end_us);
+            let Some(group) = indexes.get(&queued.pattern).map(|at| &mut groups[*at]) else {
+                groups.push(LockKeyGroup { is_queued_by_lockgate: true, ..queued });
+                continue;
+            };
             group.is_queued_by_lockgate = true;
-            group.lacks_expiry |= keys.iter().any(|(_, key)| key.lacks_expiry);
-        };
-        for group in groups.iter_mut() {
-            if let Some(keys) = queued.remove(&group.pattern) {
-                mark(group, &keys);
-            }
-        }
-        let no_usage = LockUsage::default();
-        for (pattern, keys) in queued {
-            let usage: Vec<_> = keys.iter().map(|(name, _)| (*name, &no_usage)).collect();
-            let mut group = LockKeyGroup::summarize(pattern, &usage, end_us);
-            mark(&mut group, &keys);
-            groups.push(group);
+            group.names.extend(queued.names);
+            group.names.sort_unstable();
+            group.names.dedup();
         }
     }
 }

@@ -1,22 +1,26 @@
-//! Detects locks in strings: keys that are set with NX, deleted again, and not used as data.
+//! Searches for what might be locks in strings: keys that are set with NX, deleted again, and not used as data.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use lockgate_core::detect::is_identifier;
 use lockgate_core::fair::is_token;
+use lockgate_core::hash::stable_hash;
+use lockgate_resp::commands::CommandTable;
 
 use super::group::{LockKeyGroup, LockUsage};
-use super::key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
+use super::key_model::option_expiry_us;
+use super::key_pattern::{Keys, MAX_TRACKED_KEYS, find_families, has_lock_name};
 use super::monitor_line::MonitorLine;
+use super::rule_pattern::{DataKeys, key_to_glob};
 
-/// A key with a longer value is classified as data, because lock owner names are short.
+/// A longer value is more likely a document than an owner's name.
 const MAX_OWNER_BYTES: usize = 256;
-/// Words besides "lock" that mark a key name as a lock.
-const LOCK_NAME_HINTS: [&str; 5] = ["mutex", "semaphore", "leader", "lease", "exclusive"];
+/// Beyond [`MAX_TRACKED_KEYS`], one key of each of this many further families is kept, so that no rule covers their data.
+const MAX_FURTHER_FAMILIES: usize = 10_000;
 
 /// The observed operations on one key.
 #[derive(Default)]
-struct KeyStats {
+pub(super) struct KeyStats {
     usage: LockUsage,
     /// Failed `SET NX` attempts by another client, recognized by a value that differs from the holder's.
     contended_attempts: u64,
@@ -24,14 +28,12 @@ struct KeyStats {
     compare_and_deletes: u64,
     /// A script has extended the lock after it had compared the value.
     was_extended: bool,
-    has_expiry: bool,
-    /// The call that took it also set its expiry.
-    was_taken_with_expiry: bool,
-    was_taken_by_script: bool,
-    /// A command used the key as data, or set it to a value that is too long for an owner name.
+    /// It was taken with a value that is too long for an owner name.
+    has_long_value: bool,
     is_used_as_data: bool,
     read_count: u64,
-    owner_values: HashSet<Vec<u8>>,
+    /// The hashes of the values with which it was taken.
+    owner_values: HashSet<u64>,
     /// When the key was last locked and when that lease ends, as estimated from the commands.
     current_hold: Option<LockHoldSpan>,
     /// The value written by the current holder.
@@ -60,6 +62,7 @@ struct LockHoldSpan {
 #[derive(Default)]
 pub(super) struct StringLocks {
     stats_by_key: HashMap<Vec<u8>, KeyStats>,
+    further_families: HashSet<String>,
     /// Keys that the current script has tested with `EXISTS` and not yet written.
     keys_tested_by_script: Vec<Vec<u8>>,
     /// Keys that the current script has read with `GET` and not yet written.
@@ -69,7 +72,7 @@ pub(super) struct StringLocks {
 }
 
 impl StringLocks {
-    pub(super) fn record_command(&mut self, line: &MonitorLine, args: &[&[u8]]) {
+    pub(super) fn record_command(&mut self, line: &MonitorLine, args: &[&[u8]], commands: &CommandTable) {
         if !line.is_from_script {
             self.call_started_us = line.timestamp_us;
         }
@@ -82,18 +85,26 @@ impl StringLocks {
             [b"GET" | b"MGET", keys @ ..] => keys.iter().for_each(|key| self.record_read(line, key)),
             [b"WATCH", keys @ ..] => keys.iter().for_each(|key| self.record_watch(key)),
             [b"EXISTS", key] if line.is_from_script => self.keys_tested_by_script.push(key.to_vec()),
-            [b"PEXPIRE" | b"EXPIRE" | b"PEXPIREAT" | b"EXPIREAT", key, ..] => self.record_expiry(line, key),
+            [b"PEXPIRE" | b"EXPIRE" | b"PEXPIREAT" | b"EXPIREAT", key, ..] => self.record_expiry(key),
             // Tools that list keys, and Lockgate itself, send these for locks too.
             [b"PTTL" | b"TTL" | b"EXISTS" | b"TYPE" | b"STRLEN" | b"GETRANGE", ..] => {}
-            [b"EVAL" | b"EVALSHA" | b"PUBLISH" | b"SUBSCRIBE" | b"PING" | b"CLIENT" | b"HELLO" | b"INFO", ..] => {}
+            [b"SPUBLISH" | b"SSUBSCRIBE" | b"SUNSUBSCRIBE" | b"PERSIST", ..] => {}
+            [b"MSETNX", pairs @ ..] => {
+                pairs.chunks_exact(2).for_each(|pair| self.record_acquire_attempt(line, pair[0], pair[1], u64::MAX));
+            }
             [b"MSET", pairs @ ..] => pairs.iter().step_by(2).for_each(|key| self.record_data_access(key)),
-            [_, key, ..] => self.record_data_access(key),
+            [name, key, ..] if commands.find(name).is_none_or(|entry| entry.first_key == 1) => {
+                self.record_data_access(key)
+            }
             _ => {}
         }
     }
 
     fn key_stats(&mut self, name: &[u8]) -> Option<&mut KeyStats> {
-        if self.stats_by_key.len() >= MAX_TRACKED_KEYS && !self.stats_by_key.contains_key(name) {
+        if self.stats_by_key.len() >= MAX_TRACKED_KEYS
+            && !self.stats_by_key.contains_key(name)
+            && !(self.further_families.len() < MAX_FURTHER_FAMILIES && self.further_families.insert(key_to_glob(name)))
+        {
             return None;
         }
         Some(self.stats_by_key.entry(name.to_vec()).or_default())
@@ -101,24 +112,15 @@ impl StringLocks {
 
     fn record_set(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], options: &[&[u8]]) {
         let has_option = |arg: &[u8]| options.iter().any(|option| option.eq_ignore_ascii_case(arg));
-        let option_value = |arg: &[u8]| {
-            let at = options.iter().position(|option| option.eq_ignore_ascii_case(arg))?;
-            std::str::from_utf8(options.get(at + 1)?).ok()?.parse::<u64>().ok()
-        };
-        let lease_us = option_value(b"PX").map(|ms| ms.saturating_mul(1000));
-        let until_us = |name: &[u8], unit_us: u64| {
-            Some(option_value(name)?.saturating_mul(unit_us).saturating_sub(line.timestamp_us))
-        };
-        let lease_us = lease_us
-            .or_else(|| option_value(b"EX").map(|s| s.saturating_mul(1_000_000)))
-            .or_else(|| until_us(b"PXAT", 1000).or_else(|| until_us(b"EXAT", 1_000_000)));
+        let lease_us =
+            option_expiry_us(options, line.timestamp_us).map(|at_us| at_us.saturating_sub(line.timestamp_us));
         if has_option(b"NX") {
             self.record_acquire_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
         } else if has_option(b"XX") || has_option(b"IFEQ") || self.try_record_renewal(line, name, value, lease_us) {
             // A renewal: only the lease changes.
         } else if lease_us.is_some() && self.try_record_count(line, name, value) {
             // A permit of a counter was taken or returned.
-        } else if self.take_script_key_check(name) {
+        } else if self.take_script_key_check(name) || self.is_free_under_watch(line, name) {
             self.record_acquire_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
         } else {
             self.record_data_access(name);
@@ -139,10 +141,18 @@ impl StringLocks {
         was_checked
     }
 
-    /// Recognizes a lease renewal: a script sets a held key to its holder's value again. If so, updates the expiry and returns `true`.
+    /// Whether a transaction has watched a key with the name of a lock, and nobody is known to hold it.
+    fn is_free_under_watch(&self, line: &MonitorLine, name: &[u8]) -> bool {
+        let is_watched = |key: &KeyStats| (key.was_value_compared || key.is_under_watch) && !line.is_from_script;
+        self.stats_by_key.get(name).is_some_and(|key| is_watched(key) && !key.is_held_at(line.timestamp_us))
+            && has_lock_name(&key_to_glob(name))
+    }
+
+    /// Recognizes a lease renewal: a script or a transaction sets a held key to its holder's value again. If so, updates the expiry and returns `true`.
     fn try_record_renewal(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], lease_us: Option<u64>) -> bool {
         let Some(key) = self.stats_by_key.get_mut(name) else { return false };
-        let Some(held) = key.current_hold.as_mut().filter(|_| line.is_from_script && key.holder_value == value) else {
+        let is_renewal = (line.is_from_script || key.was_value_compared) && key.holder_value == value;
+        let Some(held) = key.current_hold.as_mut().filter(|_| is_renewal) else {
             return false;
         };
         held.until_us = line.timestamp_us.saturating_add(lease_us.unwrap_or(u64::MAX));
@@ -167,11 +177,9 @@ impl StringLocks {
         true
     }
 
-    fn record_expiry(&mut self, line: &MonitorLine, name: &[u8]) {
+    fn record_expiry(&mut self, name: &[u8]) {
         let Some(key) = self.stats_by_key.get_mut(name).filter(|key| key.current_hold.is_some()) else { return };
-        key.has_expiry = true;
-        key.was_taken_with_expiry |= line.is_from_script && key.was_taken_by_script;
-        key.was_extended |= line.is_from_script && key.was_value_compared && is_identifier(&key.holder_value);
+        key.was_extended |= key.was_value_compared && is_identifier(&key.holder_value);
     }
 
     /// Handles the end of a Lua script. If it tested a held key with `EXISTS` and did not set it, counts a failed acquire attempt.
@@ -189,7 +197,7 @@ impl StringLocks {
         let Some(key) = self.key_stats(name) else { return };
         key.usage.acquire_attempts += 1;
         key.was_value_compared = false;
-        key.is_used_as_data |= value.len() > MAX_OWNER_BYTES;
+        key.has_long_value |= value.len() > MAX_OWNER_BYTES;
         if key.is_held_at(line.timestamp_us) {
             // A numeric value is probably a rate limiter's timestamp rather than an owner name.
             key.contended_attempts += u64::from(key.holder_value != value && value.iter().any(u8::is_ascii_alphabetic));
@@ -201,11 +209,8 @@ impl StringLocks {
         }
         key.usage.retries.record_grant(value);
         key.usage.acquire_count += 1;
-        key.has_expiry |= lease_us < u64::MAX;
-        key.was_taken_with_expiry |= lease_us < u64::MAX;
-        key.was_taken_by_script = line.is_from_script;
         if key.owner_values.len() < 1000 {
-            key.owner_values.insert(value.to_vec());
+            key.owner_values.insert(stable_hash(&[value]));
         }
         key.current_hold =
             Some(LockHoldSpan { since_us: line.timestamp_us, until_us: line.timestamp_us.saturating_add(lease_us) });
@@ -247,28 +252,46 @@ impl StringLocks {
         }
     }
 
-    /// The groups that look like locks, and the others on which a `SET NX` was refused.
-    pub(super) fn partition_key_groups(&self, end_us: u64) -> (Vec<LockKeyGroup>, Vec<LockKeyGroup>) {
-        let mut locks = Vec::new();
-        let mut others = Vec::new();
-        for (pattern, keys) in group_by_pattern(&self.stats_by_key, KeyStats::token) {
-            let is_lock = looks_like_lock(&pattern, &keys);
-            let usage: Vec<_> = keys.iter().map(|(name, key)| (*name, &key.usage)).collect();
-            let taken = || keys.iter().map(|(_, key)| key).filter(|key| key.usage.acquire_count > 0);
-            let group = LockKeyGroup {
-                is_detectable: taken().all(|key| key.was_taken_with_expiry && is_token(&key.holder_value))
-                    && taken().any(|key| key.compare_and_deletes > 0 || key.was_extended),
-                lacks_expiry: taken().any(|key| !key.has_expiry),
-                ..LockKeyGroup::summarize(pattern, &usage, end_us)
+    /// The keys that were not taken like locks, unless `is_lock` says that they are locks of another kind. `non_locks` were taken like that.
+    pub(super) fn data_keys<'a>(&'a self, non_locks: &[&'a [u8]], is_lock: impl Fn(&[u8]) -> bool) -> DataKeys<'a> {
+        let names = |select: fn(&KeyStats) -> bool| {
+            let selected = self.stats_by_key.iter().filter(|(_, key)| select(key)).map(|(name, _)| &name[..]);
+            selected.collect::<Vec<_>>()
+        };
+        let mut written = [&names(|key| key.is_used_as_data), non_locks].concat();
+        written.retain(|name| !is_lock(name));
+        DataKeys::new(written, names(|key| key.read_count > 0 && key.usage.acquire_attempts == 0))
+    }
+
+    /// Divides the keys that were set with `NX` into those that look like locks and the others.
+    pub(super) fn partition_keys(&self, data: &DataKeys<'_>) -> (Keys<'_, KeyStats>, Keys<'_, KeyStats>) {
+        let mut by_glob: BTreeMap<String, Keys<'_, KeyStats>> = BTreeMap::new();
+        self.stats_by_key
+            .iter()
+            .for_each(|(name, key)| by_glob.entry(key_to_glob(name)).or_default().push((name, key)));
+        let (mut candidates, mut locks, mut others) = (Vec::new(), Vec::new(), Vec::new());
+        for (glob, keys) in by_glob {
+            let has_data = keys.iter().any(|(_, key)| key.is_used_as_data);
+            let taken = keys.iter().copied().filter(|(_, key)| key.usage.acquire_attempts > 0);
+            let (used, taken): (Vec<_>, Vec<_>) = taken.partition(|(_, key)| key.is_used_as_data);
+            others.extend(used);
+            // A single key is judged with its family, because its name may be the ID.
+            let is_candidate = match has_data {
+                true => taken.iter().any(|(_, key)| key.compare_and_deletes > 0),
+                false => taken.len() == 1 && keys.len() == 1 || looks_like_lock(&glob, &keys),
             };
-            if is_lock {
-                locks.push(group);
-            } else if group.failed_attempts > 0 {
-                others.push(group);
-            }
+            if is_candidate { candidates.extend(taken) } else { others.extend(taken) }
+        }
+        for family in find_families(candidates, KeyStats::token, data) {
+            if looks_like_lock(&family.pattern, &family.keys) { &mut locks } else { &mut others }.extend(family.keys);
         }
         (locks, others)
     }
+}
+
+pub(super) fn summarize(keys: Keys<'_, KeyStats>, data: &DataKeys<'_>, end_us: u64) -> Vec<LockKeyGroup> {
+    let families = find_families(keys, KeyStats::token, data);
+    families.iter().map(|family| LockKeyGroup::summarize(family, |key| &key.usage, end_us)).collect()
 }
 
 /// Keys are locks if they are set with NX to an owner name, are released again, and are not used as data.
@@ -279,11 +302,14 @@ fn looks_like_lock(pattern: &str, keys: &[(&[u8], &KeyStats)]) -> bool {
     let releases = sum(|key| key.usage.releases);
     let reads = sum(|key| key.read_count);
     let values = sum(|key| key.owner_values.len() as u64);
-    if attempts == 0 || keys.iter().any(|(_, key)| key.is_used_as_data) {
+    if attempts == 0 {
         return false;
     }
     if keys.iter().any(|(_, key)| key.compare_and_deletes > 0 || (key.was_extended && is_token(&key.holder_value))) {
         return true;
+    }
+    if sum(|key| key.has_long_value.into()) * 2 > keys.len() as u64 && !has_lock_name(pattern) {
+        return false;
     }
     // A key that is read more often than it is set is probably a cache entry.
     let is_read = reads > acquired;
@@ -301,11 +327,4 @@ fn looks_like_lock(pattern: &str, keys: &[(&[u8], &KeyStats)]) -> bool {
     let has_holders =
         values > 1 || values * 2 > acquired || (attempts > acquired && reads == 0 && releases * 4 >= acquired * 3);
     !is_read && releases > 0 && releases * 2 >= acquired && has_holders && (attempts > acquired || reads == 0)
-}
-
-/// Whether the key name suggests a lock. "block", "clock" and "flock" do not count.
-fn has_lock_name(pattern: &str) -> bool {
-    let name = pattern.to_ascii_lowercase();
-    let is_word = |(at, _): (usize, &str)| !name[..at].ends_with(['b', 'c', 'f']);
-    name.match_indices("lock").any(is_word) || LOCK_NAME_HINTS.iter().any(|arg| name.contains(arg))
 }

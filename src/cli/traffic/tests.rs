@@ -1,7 +1,7 @@
 use super::*;
 
 fn analyze(transcript: &str) -> TrafficReport {
-    let mut analysis = TrafficAnalysis::default();
+    let mut analysis = TrafficAnalysis::new();
     for (at, line) in transcript.lines().map(str::trim).filter(|line| !line.is_empty()).enumerate() {
         let (from, args) = line.split_once(": ").expect("a line of the form `source: command`");
         let args: String = args.split(' ').map(|arg| format!(" \"{arg}\"")).collect();
@@ -136,9 +136,9 @@ fn the_reads_of_a_node_do_not_make_a_lock_look_like_a_cache() {
 fn each_lock_of_a_batch_is_queued_with_its_own_expiry() {
     let transcript =
         "n: EVALSHA f 5 a b lockgate:q:a lockgate:q:b lockgate:fence w\n lua: SET a x NX PX 5000\n lua: SET b y NX";
-    let groups = analyze(transcript).locks;
-    let found: Vec<_> = groups.iter().map(|group| (&*group.pattern, group.lacks_expiry)).collect();
-    assert_eq!(found, [("a", false), ("b", true)]);
+    let calls = analyze(transcript).calls;
+    let left_ms = |name: &[u8]| calls.content_of(name, 1_000_000).left_ms;
+    assert_eq!((left_ms(b"a"), left_ms(b"b"), calls.sample_holds(b"b").len()), (Some(5000), None, 1));
 }
 
 #[test]
@@ -154,5 +154,69 @@ fn names_that_differ_only_in_ids_share_a_pattern() {
         ("a[1]", "a\\[*\\]"),
     ] {
         assert_eq!(key_to_glob(name.as_bytes()), expected);
+    }
+}
+
+#[test]
+fn deadlines_long_owners_and_renewals_under_watch_do_not_hide_a_lock() {
+    let long = "x".repeat(300);
+    for transcript in [
+        "a: EVALSHA f 1 job:1 60\n lua: GET job:1\n lua: SETEX job:1 61 1797950371\n a: EVALSHA g 1 job:1 1797950371\n lua: GET job:1\n \
+         lua: DEL job:1",
+        &format!(
+            "a: SETNX job:1 ann\n a: DEL job:1\n a: SETNX job:2 bob\n a: DEL job:2\n a: SETNX job:3 {long}\n a: DEL job:3"
+        ),
+        "a: SET job:1 x1 NX PX 9000\n a: WATCH job:1\n a: GET job:1\n a: PSETEX job:1 9000 x1\n a: WATCH job:1\n a: GET job:1\n a: DEL job:1",
+    ] {
+        assert_eq!(patterns(transcript), ["job:*"], "{transcript}");
+    }
+}
+
+fn held_once(names: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
+    let hold = |name| format!("a: SET {name} x1 NX PX 9000\n a: DELIFEQ {name} x1\n");
+    names.into_iter().map(hold).collect()
+}
+
+fn rules(transcript: &str) -> Vec<Option<String>> {
+    analyze(transcript).locks.into_iter().map(|group| group.is_fit_for_rule.then_some(group.pattern)).collect()
+}
+
+#[test]
+fn a_pattern_matches_no_data() {
+    for (lock, data, rule) in [
+        ("job17", "SET jobs:seen:2 1", Some("job[0-9]*")),
+        ("job:17", "HSET job:stats runs 1", Some("job:[0-9]*")),
+        ("job:17", "GET job:17:result", Some("job:*[0-9]")),
+        ("job:17", "GET job:18", Some("job:*")),
+        ("job:17", "KEYS job:*", Some("job:*")),
+        ("job:9f3a5c0e7b1d", "INCR job:9f3a5c0e7b1d:failed", Some("job:????????????")),
+        ("job:17", "SET job:18 1", None),
+    ] {
+        assert_eq!(rules(&format!("{}b: {data}", held_once([lock]))), [rule.map(str::to_owned)], "{data}");
+    }
+}
+
+#[test]
+fn many_kinds_of_lock_under_one_prefix_get_a_rule_each_beside_data() {
+    let kinds = ["chat", "crm", "email", "fax", "mail", "post", "slack", "sms", "voice"];
+    let locks = held_once(kinds.map(|kind| format!("app:{kind}::1::2")));
+    assert_eq!(patterns(&locks), ["app:*"]);
+    for data in
+        ["b: SETEX app:seen::1 60 true", "b: SET app:seen::1 x1 NX\n b: SET app:seen::2 x1 NX", "b: GET app:config"]
+    {
+        assert_eq!(rules(&format!("{locks}{data}")), kinds.map(|kind| Some(format!("app:{kind}::*::*"))), "{data}");
+    }
+}
+
+#[test]
+fn a_pattern_can_be_typed_and_names_no_variable() {
+    for (names, rule) in [
+        (&[r"caf\xe9:1"][..], "caf?:*"),
+        (&[r"\xac\xed\x00\x05t\x00\x05job:1", r"\xac\xed\x00\x05t\x00\x06job:10"], "????t??job:*"),
+        (&["pay$$:1"], "pay[$][$]:*"),
+        (&["${HOME}:1"], "[$]{HOME}:*"),
+        (&[r"a\x1b[2J:1"], r"a?\[*J:*"),
+    ] {
+        assert_eq!(rules(&held_once(names)), [Some(rule.to_owned())]);
     }
 }

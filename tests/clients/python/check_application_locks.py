@@ -1,13 +1,16 @@
 """Takes the locks of real applications through two nodes and an empty restart: under `--fair '*'`, and then with the rules that
-`lockgate learn` has printed. The result has to be the table in docs/start/libraries.md."""
+`lockgate learn` has printed. `learn` has to have predicted each outcome, and the result has to be
+the table in docs/start/libraries.md."""
 
 import argparse
 import contextlib
+import json
 import random
 import signal
 import string
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 from application_locks.locks import APPLICATIONS
@@ -36,14 +39,16 @@ def use_locks(client, rng):
             application.take(client, name)()
 
 
-def learn_rules(binary, nodes=None):
-    """The rules that `learn` prints. The applications connect to Redis, or to nodes with the rules `nodes`."""
+def learn(binary, rules, *flags, nodes=None):
+    """The output of `learn` under `rules`. The applications connect to Redis, or to nodes with the rules `nodes`."""
     with contextlib.ExitStack() as cleanup:
         topology = OneServer(cleanup)
         client, server = Deployment(cleanup, topology, nodes and binary, nodes).clients[0], topology.masters[0]
-        command = [binary, "learn", *DETECT, "--duration", "10m", "--connect", f"{HOST}:{server.port}"]
-        learn = cleanup.enter_context(subprocess.Popen(command, env=clean_environment(), stdout=subprocess.PIPE, text=True))
-        cleanup.callback(learn.kill)
+        config = cleanup.enter_context(tempfile.NamedTemporaryFile("w", encoding="utf-8"))
+        print(rules.config, file=config, flush=True)
+        command = [binary, "learn", *rules.arguments, *flags, "--config", config.name, "--duration", "10m", "--connect", f"{HOST}:{server.port}"]
+        process = cleanup.enter_context(subprocess.Popen(command, env=clean_environment(), stdout=subprocess.PIPE, text=True))
+        cleanup.callback(process.kill)
 
         def monitors():
             return [entry for entry in server.client.client_list() if entry["cmd"] == "monitor"]
@@ -51,11 +56,32 @@ def learn_rules(binary, nodes=None):
         eventually("learn watches", monitors)
         use_locks(client, random.Random(2))
         eventually("learn has read everything", lambda: has_read_all(monitors()[0]))
-        learn.send_signal(signal.SIGINT)
-        report = learn.communicate(timeout=TIMEOUT_S)[0]
+        process.send_signal(signal.SIGINT)
+        return process.communicate(timeout=TIMEOUT_S)[0]
+
+
+def learn_rules(binary, nodes=None):
+    report = learn(binary, Rules(DETECT), nodes=nodes)
     print(report)
     assert any("huey" in line and "no rule can" in line for line in report.splitlines())
     return report[report.index("[[lock_keys]]") :]
+
+
+def find_predicted(binary, rules):
+    """The titles of the applications whose locks `learn` calls protected."""
+    groups, rng, predicted = json.loads(learn(binary, rules, "--json")), random.Random(2), set()
+    with contextlib.ExitStack() as cleanup:
+        client = Deployment(cleanup, OneServer(cleanup)).clients[0]
+        for application in APPLICATIONS:
+            release = application.take(client, emails(RELEASES, rng)[0])
+            matching = [group for group in groups if client.keys(group["match"])]
+            assert matching, f"learn has overlooked {application.title}"
+            assert not any(b"SOURCE_KEY" in key for group in matching for key in client.keys(group["match"])), "a rule covers data"
+            if all(group["protected"] for group in matching):
+                predicted.add(application.title)
+            release()
+            client.flushall()
+    return predicted
 
 
 def has_read_all(monitor):
@@ -91,6 +117,8 @@ def main():
     rules = learn_rules(binary)
     assert learn_rules(binary, Rules(DETECT)) == rules, "the nodes' own commands change what learn advises"
     with_rules = find_protected(binary, Rules(DETECT, rules), rng)
+    for protected, its_rules in [(unaided, Rules(DETECT)), (with_rules, Rules(DETECT, rules))]:
+        assert not (wrong := protected ^ find_predicted(binary, its_rules)), f"learn is wrong about {wrong}"
     table = "| Lock | Under `--fair '*'` | With the rules of `learn` |\n|---|---|---|\n"
     for application in APPLICATIONS:
         cells = ["protected" if application.title in protected else "no" for protected in (unaided, with_rules)]

@@ -55,3 +55,52 @@ fn data_is_shown_by_name_to_a_client_and_not_over_http() {
         }
     }
 }
+
+/// Polls as a library does, and returns the entry of `key` once the list has it with both waiters.
+fn poll_until_listed(fixture: &MultiNodeFixture, key: &str, tokens: [&[u8]; 2]) -> Reply {
+    let mut clients = [0, 1].map(|node| fixture.client(node));
+    eventually("the key is listed with its waiters", || {
+        for (client, token) in clients.iter_mut().zip(tokens) {
+            let reply = client.call(&[b"SET", key.as_bytes(), token, b"EX", b"600", b"NX"]);
+            assert_eq!(Reply::parse(&reply), Reply::Nil);
+        }
+        let list = clients[0].run("LOCK.LIST 0 COUNT 1000");
+        let is_wanted = |lock: &&Reply| lock.field("key") == Reply::bulk(key) && lock.field("waiters").int() == 2;
+        list.items()[1].items().iter().find(is_wanted).cloned()
+    })
+}
+
+#[test]
+fn a_key_with_waiters_is_listed_whoever_holds_it() {
+    let fixture = two_nodes(DETECT);
+    let (mut client, mut direct) = (fixture.client(0), fixture.server.wire());
+    direct.run(&format!("SET job:1 {} EX 600", token("ann")));
+    client.run("SET job:2 1 NX EX 600");
+    client.run(r#"SET job:3 {"secret":1} EX 600"#);
+    for (key, owner) in [("job:1", &*token("ann")), ("job:2", "1"), ("job:3", "")] {
+        let lock = poll_until_listed(&fixture, key, [token("bob").as_bytes(), token("cem").as_bytes()]);
+        assert_eq!((lock.field("held"), lock.field("owner")), (Reply::Int(1), Reply::bulk(owner)));
+    }
+}
+
+#[test]
+fn waiters_with_tokens_that_java_has_serialized_show_a_lock() {
+    let fixture = two_nodes(DETECT);
+    let [ann, bob, cem] =
+        ["ann", "bob", "cem"].map(|name| [b"\xac\xed\x00\x05t\x00\x14", token(name).as_bytes()].concat());
+    fixture.client(0).call(&[&b"SET"[..], b"job:1", &ann, b"EX", b"600", b"NX"]);
+    assert_eq!(poll_until_listed(&fixture, "job:1", [&bob, &cem]).field("held"), Reply::Int(1));
+}
+
+#[test]
+fn a_key_that_is_free_between_two_holders_stays_in_the_list() {
+    let fixture = two_nodes("lock_keys = [{ match = 'job:*', poll_ticket = '1m' }]");
+    let (mut holder, mut waiter) = (fixture.client(0), fixture.client(1));
+    assert_eq!(holder.run(&set_nx("job:1", "ann")), ok());
+    assert_eq!(waiter.run(&set_nx("job:1", "bob")), Reply::Nil);
+    release(&mut holder, "job:1", "ann");
+    let list = holder.run("LOCK.LIST 0");
+    let [lock] = list.items()[1].items() else { panic!("{list:?}") };
+    assert_eq!(["held", "waiters"].map(|field| lock.field(field).int()), [0, 1]);
+    assert_eq!(holder.run("LOCK.LIST 0 MATCH other").items()[1].items(), []);
+}

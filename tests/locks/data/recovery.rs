@@ -3,7 +3,7 @@
 use super::*;
 
 /// Restarts the server from its last snapshot, and waits until both nodes have recovered it.
-fn restart_and_recover(fixture: &mut MultiNodeFixture) {
+pub(super) fn restart_and_recover(fixture: &mut MultiNodeFixture) {
     fixture.server.restart();
     for node in &fixture.nodes {
         eventually("the node grants again", || {

@@ -338,6 +338,6 @@ fn config_check_says_how_long_strict_failover_waits() {
         text
     };
     assert_says(&check(""), &["no LOCK.* lock is granted for 2h", "too long for most applications; lower max_ttl"]);
-    let text = check("max_ttl = '30s'\n[[lock_keys]]\npattern = 'job:*'\nmax_ttl = '1m'");
+    let text = check("max_ttl = '30s'\n[[lock_keys]]\nmatch = 'job:*'\nmax_ttl = '1m'");
     assert!(text.contains("no LOCK.* lock is granted for 1m ") && !text.contains("too long"), "{text}");
 }

@@ -19,4 +19,4 @@ pub use family::{Family, starts_with_uuid, to_family_glob};
 pub use pattern::Pattern;
 pub use scope::{KeyContent, KeyScope};
 pub use stored_family::StoredFamily;
-pub use token_form::{TokenForm, is_identifier};
+pub use token_form::{TokenForm, is_identifier, java_string};

@@ -58,7 +58,13 @@ impl Alphabet {
 
 /// Whether `token` looks like an ID, and not like a document.
 pub fn is_identifier(token: &[u8]) -> bool {
-    Alphabet::of(token) != Alphabet::Other
+    Alphabet::of(java_string(token).unwrap_or(token)) != Alphabet::Other
+}
+
+/// The text of a string that Java has serialized, as Spring's `RedisTemplate` does by default.
+pub fn java_string(bytes: &[u8]) -> Option<&[u8]> {
+    let (length, text) = bytes.strip_prefix(b"\xac\xed\x00\x05t")?.split_first_chunk()?;
+    (usize::from(u16::from_be_bytes(*length)) == text.len()).then_some(text)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -44,6 +44,16 @@ impl<'a> Snapshot<'a> {
         (!snapshot.parts.is_empty() && snapshot.parts.len().is_multiple_of(snapshot.member_len())).then_some(snapshot)
     }
 
+    /// A hash or sorted set whose `members` do not expire.
+    pub fn new(is_hash: bool, members: impl IntoIterator<Item = [&'a [u8]; 2]>) -> Snapshot<'a> {
+        let prefix = if is_hash { HASH_PREFIX } else { SORTED_SET_PREFIX };
+        Snapshot { prefix, parts: members.into_iter().flatten().collect() }
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        self.encode_without(|_| false)
+    }
+
     fn member_len(&self) -> usize {
         if self.has_expiring_fields() { 3 } else { 2 }
     }

@@ -157,6 +157,11 @@ impl DetectionTable {
         read(self.shard(key_hash).get(key_hash).map_or(&[], |candidate| &candidate.attempts))
     }
 
+    /// The keys and tokens of the attempts that look like waiters.
+    pub fn take_suspected_waiters(&self) -> Vec<(LockKey, Arc<[u8]>)> {
+        self.shards().flat_map(|mut shard| shard.take_suspected_waiters()).collect()
+    }
+
     pub fn expire_attempts(&self, now: MonotonicTime) {
         self.shards().for_each(|mut shard| shard.expire(now));
     }
@@ -172,11 +177,11 @@ impl DetectionTable {
     }
 
     /// The caller must pass their number to [`Self::finish_adoptions`].
-    pub(super) fn take_adoptions(&self) -> Vec<CandidateKey> {
+    pub fn take_adoptions(&self) -> Vec<CandidateKey> {
         std::mem::take(&mut self.adoptions.lock())
     }
 
-    pub(super) fn finish_adoptions(&self, count: usize) {
+    pub fn finish_adoptions(&self, count: usize) {
         self.adoption_count.fetch_sub(count, Ordering::Relaxed);
     }
 

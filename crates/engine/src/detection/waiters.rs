@@ -3,6 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use lockgate_core::domain::LockKey;
+use lockgate_core::fair::KeyProbe;
 use lockgate_store::probe::ProbeRequest;
 use lockgate_upstream::router::Router;
 
@@ -16,12 +18,17 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub async fn detect_by_waiters(table: &DetectionTable, learner: &Learner, router: &Rc<Router>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let suspects: Vec<_> = table.shards().flat_map(|mut shard| shard.take_suspected_waiters()).collect();
-        for (key, token) in suspects {
-            let probe = ProbeRequest::new(&key.name, [&*token], 0).run(&router.service_caller(key.db)).await;
-            if probe.is_ok_and(|probe| probe.left_ms.is_some() && !probe.is_collection() && !probe.has_token(0)) {
-                learner.detect_family(&key, &token);
+        for (key, token) in table.take_suspected_waiters() {
+            if let Ok(probe) = ProbeRequest::new(&key.name, [&*token], 0).run(&router.service_caller(key.db)).await {
+                judge_waiter(learner, &key, &token, &probe);
             }
         }
+    }
+}
+
+/// `probe` is a read of `key` that has looked for `token`.
+pub fn judge_waiter(learner: &Learner, key: &LockKey, token: &[u8], probe: &KeyProbe) {
+    if probe.left_ms.is_some() && !probe.is_collection() && !probe.has_token(0) {
+        learner.detect_family(key, token);
     }
 }

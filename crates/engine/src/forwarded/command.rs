@@ -82,6 +82,7 @@ impl<'a> WriteCommand<'a> {
             "set" => {
                 arg_count > 3 && args(bytes).skip(3).any(|option| is_one_of(option, &["nx", "xx", "ifeq", "ifdeq"]))
             }
+            "copy" | "restore" | "zadd" | "json.set" => true,
             name => entry.handling == Handling::Script || name.ends_with("nx") || name.contains("ex"),
         }
     }
@@ -186,13 +187,31 @@ impl<'a> WriteCommand<'a> {
             () => has_option(first, &["xx", "ifeq", "ifdeq"]).then_some(Taking::ByRenewal),
         };
         match &*self.entry.name {
-            "setnx" | "msetnx" | "hsetnx" => Some(Taking::IfAbsent),
+            "setnx" | "msetnx" | "hsetnx" | "renamenx" => Some(Taking::IfAbsent),
+            "copy" | "restore" => (!has_option(3, &["replace"])).then_some(Taking::IfAbsent),
+            "zadd" | "hsetex" | "json.set" => has_option(2, &["nx", "fnx"]).then_some(Taking::IfAbsent),
             "set" => by_options(3),
             "msetex" => by_options(self.keys_end),
             "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" => Some(Taking::ByRenewal),
             _ if self.kind == WriteKind::Expire => Some(Taking::ByRenewal),
             _ => (self.entry.handling == Handling::Script).then_some(Taking::ByScript),
         }
+    }
+
+    /// [`Self::taking`] for one of the keys. The source of a copy is only read.
+    pub(super) fn taking_of(&self, key: &[u8]) -> Option<Taking> {
+        let is_source = matches!(&*self.entry.name, "copy" | "renamenx") && self.parameters().next() == Some(key);
+        self.taking().filter(|_| !is_source)
+    }
+
+    pub(super) fn sets_string(&self) -> bool {
+        matches!(&*self.entry.name, "set" | "setex" | "psetex")
+    }
+
+    /// Whether the command can release or renew a lock without naming its token.
+    pub(super) fn may_end_or_renew_string(&self) -> bool {
+        matches!(self.kind, WriteKind::Delete | WriteKind::Expire)
+            || (self.kind == WriteKind::Other && self.sets_string() && self.taking() != Some(Taking::IfAbsent))
     }
 
     /// Whether the command most likely deletes its keys. A release carries its token and nothing else, but an extension also has a lease.

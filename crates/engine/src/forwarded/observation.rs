@@ -10,7 +10,9 @@ use futures_util::future::{LocalBoxFuture, try_join_all};
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyKind, KeyProbe, ScriptDigest};
-use lockgate_store::forwarded::{KeyRead, ObservedKey, ObservedWrite, ReadReplies, WriteEffect};
+use lockgate_store::forwarded::{
+    DryRecorder, KeyChange, KeyRead, ObservedKey, ObservedWrite, ReadReplies, WriteEffect,
+};
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::reclaim::Access;
 use lockgate_store::{Store, StoreError};
@@ -103,6 +105,8 @@ pub(super) struct Learning {
     /// The numbers among the arguments of a script.
     pub numbers: Option<Vec<(u8, u64)>>,
     pub further_keys: Vec<LockKey>,
+    /// The command runs under `WATCH`, and the key's value stands for its token.
+    pub is_watched: bool,
 }
 
 /// Everything about a command that the store's reads do not need.
@@ -315,6 +319,14 @@ impl Observation {
         })
     }
 
+    /// Applies the effect of a command that is not sent, and whose keys are known to change as `changes` say.
+    pub(crate) fn apply_known(mut self, changes: &[KeyChange], recorder: &mut DryRecorder) {
+        let targets = self.interests.targets.clone();
+        let leased = self.leased_keys();
+        let effects = recorder.record_write(targets.store.leases(), &mut self.write, &leased, changes);
+        self.interests.apply(&self.write, &effects, Some(b""), targets.clock.now());
+    }
+
     /// Has the keys read later, because the command is sent where its effect cannot be awaited.
     pub fn give_up(&self) {
         self.write.keys.iter().for_each(|key| self.interests.mark_unverified(&key.key));
@@ -400,13 +412,11 @@ impl Interests {
                     client,
                     sent_at,
                 };
-                call.learn(
-                    (learning.name_hash, learning.digest),
-                    &self.tokens,
-                    learning.numbers.as_deref(),
-                    (before, after),
-                    reply,
-                );
+                let script = (learning.name_hash, learning.digest);
+                match learning.is_watched {
+                    true => call.learn_from_watched(script, (before, after)),
+                    false => call.learn(script, &self.tokens, learning.numbers.as_deref(), (before, after), reply),
+                }
             }
             // Detection may just have made pollers of the key's waiters.
             let has_fair_state = interest.has_fair_state

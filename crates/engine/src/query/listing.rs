@@ -4,9 +4,10 @@
 use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{FastSet, LockKey};
 use lockgate_core::group::{GroupMarker, is_group_marker};
 use lockgate_core::value::{LockValue, owner_of};
+use lockgate_resp::commands::glob;
 use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_store::{HeldLock, HoldSelection, LockHolds, LockScanPage, Store, StoreError};
 use lockgate_upstream::call::Caller;
@@ -20,10 +21,12 @@ use crate::holders::{HolderLookup, HolderQuery, HolderReport, LockReader, LockSt
 
 use crate::context::RequestContext;
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
-use lockgate_core::detect::KeyContent;
+use lockgate_core::detect::{KeyContent, is_identifier};
 
 /// `LOCK.INFO` names this many owners of a group.
 const LISTED_OWNERS_MAX: usize = 100;
+/// A list has at most this many keys only for their waiters.
+const CONTENDED_KEYS_MAX: usize = 100;
 /// It does not repeat the name, which can be a secret such as a session's ID.
 const DATA_KEY_ERROR: &str = "ERR this key is not a lock";
 
@@ -174,22 +177,59 @@ impl LockListing {
         };
         let found = join_all(found.into_iter().map(describe)).await.into_iter().filter_map(Result::transpose);
         let found: Vec<(LockKey, DescribedLock)> = found.collect::<Result<_, StoreError>>()?;
-        if found.is_empty() {
+        let lists_contended = args.cursor == 0 && args.owner.is_none();
+        if found.is_empty() && !lists_contended {
             return Ok(array([bulk(next_cursor.to_string()), array([])]));
         }
         let queries: Vec<_> = found.iter().map(|(key, lock)| HolderQuery::new(key, lock.held.as_ref())).collect();
         let (on_peers, reports) =
             join(self.waiter_counts.count_waiters_on_peers(), self.holders.find_holders(&queries)).await;
-        let waiting = |key| on_peers.get(key).unwrap_or(&0).saturating_add(self.local_waiters.count(key));
-        let locks = found
-            .iter()
-            .zip(&reports)
-            .filter(|((key, lock), report)| {
-                !lock.owners.is_empty()
-                    || lock.held.as_ref().is_some_and(|held| self.reader.is_string_lock(key, held, report))
-            })
-            .map(|((key, lock), report)| self.lock_info_reply(key, lock, waiting(key), report));
+        let waiting = |key: &LockKey| on_peers.get(key).unwrap_or(&0).saturating_add(self.local_waiters.count(key));
+        let mut listed: Vec<_> = found.into_iter().zip(reports).collect();
+        listed.retain(|((key, lock), report)| self.is_known_lock(key, lock, report));
+        if lists_contended {
+            let local = self.local_waiters.queue_lengths(CONTENDED_KEYS_MAX).into_iter().map(|(key, _)| key);
+            let mut contended: FastSet<LockKey> = local.chain(on_peers.keys().cloned()).collect();
+            listed.iter().for_each(|((key, _), _)| _ = contended.remove(key));
+            let is_selected = |key: &LockKey| {
+                key.db == ctx.db
+                    && self.detection_table.scope_of(key).has_library_locks()
+                    && args.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, &key.name))
+                    && ctx.authorizer.can_read_key(&key.name, ctx.db)
+            };
+            let keys = contended.into_iter().filter(is_selected).take(CONTENDED_KEYS_MAX);
+            let read = keys.map(|key| self.read_contended(caller, key, next_cursor == 0));
+            listed.extend(join_all(read).await.into_iter().flatten());
+        }
+        let locks = listed.iter().map(|((key, lock), report)| self.lock_info_reply(key, lock, waiting(key), report));
         Ok(array([bulk(next_cursor.to_string()), array(locks)]))
+    }
+
+    fn is_known_lock(&self, key: &LockKey, lock: &DescribedLock, report: &HolderReport) -> bool {
+        !lock.owners.is_empty() || lock.held.as_ref().is_some_and(|held| self.reader.is_string_lock(key, held, report))
+    }
+
+    /// Reads a library's key that has waiters and is not on the first page. It is free between two holders, or no node knows its holder.
+    async fn read_contended<C: Caller>(
+        &self,
+        caller: &C,
+        key: LockKey,
+        is_last_page: bool,
+    ) -> Option<((LockKey, DescribedLock), HolderReport)> {
+        let state = self.reader.read_lock_state(caller, &key).await.ok()?;
+        let mut lock = DescribedLock::read(&self.store, caller, &key, state).await.ok()?;
+        let report = self.holders.find_holder(&key, lock.held.as_ref()).await;
+        match lock.held.as_ref() {
+            _ if self.is_known_lock(&key, &lock, &report) && !is_last_page => return None,
+            // A freeze lists its own queues.
+            None if self.store.freezes().find(&key).is_some() => return None,
+            // It may be a cached document.
+            Some(held) if !is_identifier(&held.value) && !self.is_known_lock(&key, &lock, &report) => {
+                lock.held = Some(HeldLock { value: Arc::default(), ..*held });
+            }
+            _ => {}
+        }
+        Some(((key, lock), report))
     }
 
     /// Builds the reply map for one key. It has nil for unknown fields, and for those that differ among the holds of a group. A key that is only

@@ -3,11 +3,13 @@
 mod background;
 mod calls;
 mod control;
+mod dry_run;
 mod leases;
 mod wiring;
 
 use std::sync::Arc;
 
+pub use dry_run::{DryRun, SeenCall};
 use wiring::{Acquires, Changes, Forwarding, Libraries, Node, Queries, Queues, State};
 
 use crate::reports::NodeReports;

@@ -433,13 +433,7 @@ impl Forwarding {
             queue_driver: queues.queue_driver.clone(),
         });
         let write_observer = Arc::new(WriteObserver {
-            clock: state.clock.clone(),
-            store: state.store.clone(),
             membership: state.membership.clone(),
-            holds: state.holds.clone(),
-            fair: libraries.fair.clone(),
-            learner: libraries.learner.clone(),
-            detection_table: state.detection_table.clone(),
             reclaim: state.reclaim.clone(),
             targets: targets.clone(),
         });

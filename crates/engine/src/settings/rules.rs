@@ -136,6 +136,13 @@ impl LockKeyRules {
             .filter(|_| !companion::is_reserved_key(name))
     }
 
+    /// Like [`LockKeyRules::find`], but only if the rule has an effect on a library's lock in that key.
+    #[inline]
+    pub fn find_effective(&self, name: &[u8], user: &[u8]) -> Option<(&LockKeyRule, RuleEffect)> {
+        let rule = self.find(name, user).filter(|rule| !rule.bypasses_queue)?;
+        Some((rule, rule.effect_on_set_nx(name))).filter(|(_, effect)| *effect != RuleEffect::Disabled)
+    }
+
     /// Like [`LockKeyRules::find`], but only if the rule is enforced for `LOCK.*` on that key.
     pub(crate) fn find_enforced(&self, name: &[u8], user: &[u8]) -> Option<&LockKeyRule> {
         self.find(name, user).filter(|rule| rule.is_enforced(name))

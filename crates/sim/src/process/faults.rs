@@ -24,6 +24,10 @@ pub struct Faults {
 }
 
 impl Faults {
+    pub fn can_interrupt_writes(&self) -> bool {
+        self.network || self.has_crashes || self.pauses || self.data_loss
+    }
+
     /// Picks the faults at random. At least a third of all runs have none.
     pub fn random(rng: &mut fastrand::Rng) -> Faults {
         let has_any = rng.u8(..3) > 0;

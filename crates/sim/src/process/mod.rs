@@ -368,6 +368,11 @@ impl World {
             let is_excused = is_data && self.checker(|checker| checker.availability.has_failovers());
             // A node does not repeat the deletion of notes on a broken connection. They expire.
             let is_excused = is_excused || (key == NOTES_KEY && self.plan.faults.network);
+            // A fault can come between the writes of a list's chunks and its entry in the roster. Those chunks expire too.
+            let expires =
+                || self.net.with_server(|server| server.entry(&key).is_some_and(|key| key.expires_at_ms.is_some()));
+            let is_excused = is_excused
+                || (key.starts_with(b"lockgate:leases:") && self.plan.faults.can_interrupt_writes() && expires());
             assert!(is_permanent || is_excused, "seed {}: {} is left behind", self.seed, key.escape_ascii());
         }
     }

@@ -22,6 +22,8 @@ const READ_GAP_MAX_MS: u64 = 100;
 pub enum HoldEvidence {
     /// The key exists afterwards.
     Exists,
+    /// It exists afterwards, and did not before.
+    Created,
     /// It exists, and was not stored as data through this node.
     Renewal,
     String,
@@ -42,6 +44,7 @@ impl HoldEvidence {
     fn to_origin(self, before: Option<&KeyProbe>, after: &KeyProbe) -> Option<Origin> {
         let is_found = match self {
             HoldEvidence::Exists => true,
+            HoldEvidence::Created => before.is_some_and(|before| before.kind == KeyKind::Absent),
             HoldEvidence::Renewal => return Some(Origin::Renewal),
             HoldEvidence::String => after.kind == KeyKind::String,
             HoldEvidence::AnyToken(form) => {
@@ -227,7 +230,7 @@ impl ObservedWrite {
         outcome.map(|()| effects)
     }
 
-    fn to_probe(&self, content: &KeyContent) -> KeyProbe {
+    pub(super) fn to_probe(&self, content: &KeyContent) -> KeyProbe {
         let mut probe = KeyProbe { kind: content.kind, left_ms: content.left_ms, ..KeyProbe::default() };
         match content.state() {
             KeyState::Absent => {}

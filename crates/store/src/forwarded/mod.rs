@@ -1,5 +1,6 @@
 //! Sends the reads around a client's forwarded command. The client gets its reply after they have been recorded.
 
+mod dry_run;
 mod effect;
 mod probes;
 
@@ -17,6 +18,7 @@ use lockgate_upstream::link::{CollectedReplies, Link, ReplyLoss};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 use tokio::sync::oneshot;
 
+pub use self::dry_run::{DryRecorder, KeyChange};
 use self::effect::NumberedRead;
 pub use self::effect::{HoldEvidence, ObservedKey, ObservedWrite, WriteEffect};
 use self::probes::read_separately;

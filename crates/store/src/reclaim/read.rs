@@ -21,8 +21,8 @@ use crate::scripted::runner::{Access, ScriptRunner, SendConditions};
 const UNKNOWN_STRING_BYTES_MAX: usize = 16 << 10;
 
 /// What a read has shown about one key.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct KeyContent {
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeyContent {
     pub kind: KeyKind,
     pub left_ms: Option<u64>,
     /// A string or a snapshot, or the start of a long string.

@@ -196,3 +196,67 @@ def _(client, name):
         return None
     client.expire(key, LEASE_S)
     return lambda: client.eval(COMPARE_AND_DELETE, 1, key, '"exclusive"')
+
+
+def change_under_watch(client, key, owner, change):
+    with client.pipeline() as transaction:
+        transaction.watch(key)
+        if transaction.get(key) == owner.encode():
+            transaction.multi()
+            change(transaction)
+            transaction.execute()
+
+
+@application("StackExchange.Redis `LockTake`, imitated")
+def _(client, name):
+    key, owner = f"invoice:{name}", str(uuid.uuid4())
+    is_taken = client.set(key, owner, nx=True, ex=LEASE_S)
+    return (lambda: change_under_watch(client, key, owner, lambda transaction: transaction.delete(key))) if is_taken else None
+
+
+@application("Drupal, imitated")
+def _(client, name):
+    key, owner = f"drupal.redis.11:lock:{name}", f"{uuid.uuid4().int % 10**10}{uuid.uuid4().hex[:14]}.12345678"
+    if not client.set(key, owner, nx=True, px=LEASE_S * 500):
+        return None
+    change_under_watch(client, key, owner, lambda transaction: transaction.psetex(key, LEASE_S * 1000, owner))
+    return lambda: change_under_watch(client, key, owner, lambda transaction: transaction.delete(key))
+
+
+@application("Discourse, imitated")
+def _(client, name):
+    take = """
+        local deadline = redis.call('time')[1] + ARGV[1]
+        if redis.call('get', KEYS[1]) then return nil end
+        redis.call('setex', KEYS[1], ARGV[1] + 1, tostring(deadline))
+        return deadline"""
+    key = f"default:post_process_{int(digest(name)[:8], 16)}"
+    deadline = client.eval(take, 1, key, LEASE_S)
+    return (lambda: client.eval(COMPARE_AND_DELETE, 1, key, deadline)) if deadline else None
+
+
+@application("Moodle's sessions, imitated")
+def _(client, name):
+    key, url_length = f"mdl_sess_{digest(name)}.lock", 300 if digest(name) < "4" else 20
+    if not client.setnx(key, f"[pid {os.getpid()}] web-1:/course/view.php?{'x' * url_length}"):
+        return None
+    client.expire(key, LEASE_S)
+    return lambda: client.delete(key)
+
+
+@application("Chatwoot, imitated")
+def _(client, name):
+    kinds = ["FB_MESSAGE", "IG_MESSAGE", "SLACK", "EMAIL", "CRM", "TIKTOK", "WHATSAPP", "CSAT", "ASSIGN"]
+    keys = [f"alfred:{kind}_LOCK::{digest(name)}" for kind in kinds]
+    client.setex(f"alfred:MESSAGE_SOURCE_KEY::{digest(name)}", LEASE_S, "true")
+    taken = [key for key in keys if client.set(key, "1797950371.5", nx=True, ex=LEASE_S)]
+    return (lambda: client.delete(*taken)) if taken else None
+
+
+@application("Spring's `setIfAbsent` with Java's serialization, imitated")
+def _(client, name):
+    def serialize(text):
+        return b"\xac\xed\x00\x05t" + len(text).to_bytes(2, "big") + text.encode()
+
+    key = serialize(f"order$$${{HOME}}:{int(digest(name)[:6], 16)}")
+    return (lambda: client.delete(key)) if client.set(key, serialize(str(uuid.uuid4())), nx=True, ex=LEASE_S) else None

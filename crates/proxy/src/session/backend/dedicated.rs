@@ -18,6 +18,7 @@ use crate::session::{Client, Disconnected, SessionAuth};
 use crate::wire::{DISCARD_COMMAND, EXEC_COMMAND, MULTI_COMMAND, error_reply, parse_unsigned, split_args};
 use lockgate_acl::{AuthorizedFrame, PartialCommandPermit, Refusal};
 use lockgate_core::domain::Db;
+use lockgate_core::hash::stable_hash;
 use lockgate_engine::Observation;
 use lockgate_resp::commands::sentinel_events::receives_events;
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, SubscriptionKind};
@@ -64,6 +65,8 @@ pub struct DedicatedBackend {
     pub acl_recheck: Option<Box<AclRecheckState>>,
     /// Set from `MULTI` until `EXEC` or `DISCARD` is sent.
     queued_writes: Option<QueuedWrites>,
+    /// The hashes of the latest keys of `WATCH`.
+    watched_keys: Vec<u64>,
     /// Carries the commands on locks that are diverted from this link. Created on first use.
     shared_links: Option<Box<SharedLinks>>,
     /// How many replies were pending when the last command had been diverted.
@@ -97,6 +100,7 @@ impl DedicatedBackend {
             streamed_write: None,
             may_stream_reserved_key: false,
             queued_writes: None,
+            watched_keys: Vec::new(),
             shared_links: None,
             diverted_count: 0,
             acl_recheck: auth.account().map(|account| Box::new(AclRecheckState::new(account.user_list_version))),
@@ -124,6 +128,19 @@ impl DedicatedBackend {
 
     pub fn modes(&self) -> &ConnectionModes {
         &self.state.modes
+    }
+
+    pub fn is_watching(&self, key: &[u8]) -> bool {
+        self.modes().is_watching_keys && self.watched_keys.contains(&stable_hash(&[key]))
+    }
+
+    fn record_watch(&mut self, keys: &[&[u8]]) {
+        const KEYS_MAX: usize = 16;
+        if !self.modes().is_watching_keys && self.state.has_no_pending() {
+            self.watched_keys.clear();
+        }
+        self.watched_keys.extend(keys.iter().take(KEYS_MAX).map(|key| stable_hash(&[key])));
+        self.watched_keys.drain(..self.watched_keys.len().saturating_sub(KEYS_MAX));
     }
 
     /// Whether the session could continue on shared links.
@@ -501,7 +518,10 @@ impl DedicatedBackend {
             ConnectionEffect::Multi => ExpectedReply::Multi,
             ConnectionEffect::Exec => ExpectedReply::Exec,
             ConnectionEffect::Discard => ExpectedReply::Discard,
-            ConnectionEffect::Watch => on_success(StateChange::Watch),
+            ConnectionEffect::Watch => {
+                self.record_watch(args.get(1..).unwrap_or_default());
+                on_success(StateChange::Watch)
+            }
             ConnectionEffect::Unwatch => on_success(StateChange::Unwatch),
             ConnectionEffect::Subscribe(kind) | ConnectionEffect::Unsubscribe(kind) => {
                 self.record_sentinel_subscriptions(effect, args);

@@ -215,13 +215,12 @@ impl LockCommandFilter {
 
     /// The lock rule that matches `key`, and its effect. `None` if no rule matches or the rule is disabled for that key.
     pub(super) fn matching_rule(&self, key: &[u8]) -> Option<(&LockKeyRule, RuleEffect)> {
-        let rule = self.rules.as_ref()?.find(key, self.user())?;
+        let rules = self.rules.as_ref()?;
         // On a quorum every rule is enforced, because no single master can decide a lock.
         if self.is_quorum() {
-            return Some((rule, RuleEffect::Enforced));
+            return Some((rules.find(key, self.user())?, RuleEffect::Enforced));
         }
-        Some((rule, rule.effect_on_set_nx(key)))
-            .filter(|(_, effect)| !rule.bypasses_queue && *effect != RuleEffect::Disabled)
+        rules.find_effective(key, self.user())
     }
 
     #[inline]
@@ -242,6 +241,11 @@ impl LockCommandFilter {
         self.rules
             .as_deref()
             .filter(|rules| !self.is_quorum && (self.observer().is_active(rules) || may_take_lock(rules)))
+    }
+
+    /// The lock rules for a write under `WATCH`, which can take a lock with any command.
+    pub(super) fn rules_for_watched_write(&self) -> Option<&LockKeyRules> {
+        self.rules.as_deref().filter(|rules| !self.is_quorum && !rules.is_empty())
     }
 
     /// Whether `command`, which is an `entry`, may write to a library's lock as its first key.

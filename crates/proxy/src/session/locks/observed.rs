@@ -69,6 +69,10 @@ impl WriteSource for SessionSource<'_> {
         !self.is_guarded && self.sender.dedicated.is_none()
     }
 
+    fn is_watching(&self, key: &[u8]) -> bool {
+        self.sender.dedicated.is_some_and(|dedicated| dedicated.is_watching(key))
+    }
+
     fn follows_blocking_command(&self) -> bool {
         self.follows_blocking_command
     }
@@ -99,7 +103,11 @@ impl LockClient {
                 .map_or(WritePlan::Forward, |rules| self.plan_read(sender, rules, command));
         }
         let plan = |rules| self.plan_with_rules(sender, rules, (entry, command, arg_count), false);
-        sender.filter.rules_for_write(entry, command, arg_count).and_then(plan).unwrap_or(WritePlan::Forward)
+        let rules = match sender.dedicated {
+            Some(dedicated) if dedicated.modes().is_watching_keys => sender.filter.rules_for_watched_write(),
+            _ => sender.filter.rules_for_write(entry, command, arg_count),
+        };
+        rules.and_then(plan).unwrap_or(WritePlan::Forward)
     }
 
     fn plan_read(&mut self, sender: &Sender<'_>, rules: &LockKeyRules, command: &[u8]) -> WritePlan {

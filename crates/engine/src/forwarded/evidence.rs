@@ -1,0 +1,60 @@
+//! Chooses what the reads around a command have to show for its key to become a lock of this node.
+
+use lockgate_core::detect::KeyScope;
+use lockgate_store::forwarded::HoldEvidence;
+
+use super::command::{Taking, WriteKind};
+use super::context::WriteContext;
+use super::key_use::KeyUse;
+use super::own_hold::OwnHold;
+
+/// What would show that the command has taken or renewed a lock on a key that can have libraries' locks.
+pub(super) fn choose_evidence(
+    context: WriteContext<'_, '_>,
+    name: &[u8],
+    scope: KeyScope,
+    own: &OwnHold,
+    key_use: &KeyUse,
+) -> Option<HoldEvidence> {
+    let (targets, rules) = (context.targets, context.source.rules());
+    targets.store.leases().gate()?;
+    let taking = context.command.taking_of(name);
+    // A renewal cannot be told from a write to data, unless the key's name says so. That matters only once a lock has lost its node.
+    let has_orphans = || context.reclaim.may_have_orphaned_locks(targets.clock.now_unix_ms());
+    match taking {
+        _ if rules.is_set_lock(name) && context.command.kind != WriteKind::Delete => {
+            return Some(HoldEvidence::String);
+        }
+        // The client has seen whether the key exists.
+        None if scope.is_declared() && context.source.is_watching(name) && context.command.sets_string() => {
+            return rules.is_declared_by_name(name).then_some(HoldEvidence::Created);
+        }
+        None => return None,
+        Some(Taking::IfAbsent) if scope.is_declared() => return Some(HoldEvidence::Exists),
+        Some(Taking::IfAbsent) => return Some(HoldEvidence::AnyToken(scope.token_form())),
+        Some(Taking::ByScript) if rules.is_declared_by_name(name) => return Some(HoldEvidence::Exists),
+        Some(Taking::ByRenewal) if scope == KeyScope::Declared && context.command.kind == WriteKind::Expire => {
+            return Some(HoldEvidence::String);
+        }
+        Some(Taking::ByRenewal) if rules.is_declared_by_name(name) => return Some(HoldEvidence::Renewal),
+        Some(Taking::ByRenewal) if !own.exists && has_orphans() => {
+            return Some(HoldEvidence::AnyToken(scope.token_form()));
+        }
+        Some(Taking::ByScript | Taking::ByRenewal) => {}
+    }
+    let values = if scope.is_declared() { context.command.carried_values() } else { context.command.tokens() };
+    let known = match key_use {
+        KeyUse::Attempt(token_arg, _) | KeyUse::FurtherKey(token_arg) => {
+            values.iter().position(|(at, _)| at == token_arg)
+        }
+        _ => own.value.as_ref().and_then(|own| values.iter().position(|&(_, value)| *value == **own)),
+    };
+    match known {
+        Some(index) => Some(HoldEvidence::StoredToken { mask: 1 << index }),
+        None => {
+            let fits = values.iter().map(|(_, value)| scope.token_form().fits(value));
+            let mask = fits.enumerate().map(|(index, fits)| u32::from(fits) << index).sum();
+            (mask != 0).then_some(HoldEvidence::KeptToken { mask })
+        }
+    }
+}
