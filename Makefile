@@ -111,6 +111,8 @@ lint: ## rustfmt, clippy and rustdoc, warnings as errors; the usual linters and 
 	@scripts/lint-scripts.sh
 	@python3 -B scripts/check_structure_test.py --quiet
 	@scripts/check_structure.py
+	@scripts/check_versions.py >/dev/null
+	@python3 -B scripts/check_versions_test.py --quiet
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items
