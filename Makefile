@@ -3,7 +3,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 # Tests that run side by side disturb each other's timers.
 .NOTPARALLEL:
-.PHONY: help run build install uninstall deb static check test test-extra test-all test-release test-latest-release test-builds test-peers test-kubernetes test-budgets test-long test-repeat lint audit bench bench-tools docker clean
+.PHONY: help run build install uninstall deb static dist check test test-dist test-extra test-all test-release test-latest-release test-builds test-peers test-kubernetes test-budgets test-long test-repeat lint audit bench bench-tools docker clean
 
 # Where rustup puts cargo, for shells that have not heard of it yet, and where the set-up puts cargo-nextest.
 export PATH := $(PATH):$(HOME)/.cargo/bin:$(abspath $(or $(CARGO_TARGET_DIR),target))/cargo-tools/cargo-nextest/bin
@@ -42,6 +42,10 @@ static: ## Build target/static/lockgate, which needs no libraries of the system
 	@scripts/setup-rust.sh
 	@scripts/build-static.sh
 
+dist: static ## Build the files of a release and their checksums, in target/dist
+	@scripts/setup-dist.sh
+	@scripts/make-dist.sh $(or $(CARGO_TARGET_DIR),target)/static/lockgate
+
 check: ## Run the lints and unit tests of the crates that you have changed, or of CRATES
 	@CARGO=$(CARGO) scripts/check.sh $(CRATES)
 
@@ -54,6 +58,10 @@ test-all: test test-extra ## Run those and all others: faults, operations, the b
 test-extra: ## Run only what test-all adds
 	@scripts/setup-extra-tests.sh
 	tests/run --extra
+
+test-dist: dist ## Install each file of a release in an empty folder, and take a lock with it
+	@scripts/setup-run.sh
+	$(or $(CARGO_TARGET_DIR),target)/dist-venv/bin/python -B tests/dist/dist_test.py
 
 RELEASED_CLIENTS_TEST = scripts/setup-extra-tests.sh && $(CARGO) test --locked --workspace --profile suite --test upstream -- --ignored work_with_a_release
 RELEASED_BEHAVIOUR_TEST = $(CARGO) test --locked --workspace --profile suite --test behaviour -- --ignored --test-threads 2 latest_release::

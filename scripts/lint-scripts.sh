@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Lints the Python, JavaScript, TypeScript, Lua and PHP files that are not listed in scripts/lint/exempt.txt, and type-checks the TypeScript and
-# the Python that is no test or is in tests/peers. Then lints the Go and Java drivers.
+# the Python that is no test or is in tests/peers or tests/dist. Then lints the Go and Java drivers.
 # The linters are installed when a file first needs them.
 # shellcheck source=scripts/lib-drivers.sh
 source "$(dirname "$0")/lib-drivers.sh"
@@ -20,7 +20,7 @@ while IFS= read -r file; do
         *)
             if [[ $file == *.py ]] || head -n 1 "$file" | grep -aq '^#!.*python'; then
                 python+=("$file")
-                [[ $file == tests/* || $file == clients/* ]] || typed+=("$file")
+                [[ $file == tests/* && $file != tests/dist/* || $file == clients/* ]] || typed+=("$file")
             fi
             ;;
     esac
