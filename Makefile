@@ -117,6 +117,7 @@ test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky o
 lint: ## rustfmt, clippy and rustdoc, warnings as errors; the usual linters and type checkers for other languages
 	@scripts/setup-rust.sh
 	@scripts/lint-scripts.sh
+	@scripts/lint-workflows.sh
 	@python3 -B scripts/check_structure_test.py --quiet
 	@scripts/check_structure.py
 	@scripts/check_versions.py >/dev/null
