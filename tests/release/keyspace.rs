@@ -328,7 +328,8 @@ fn is_mark(roster_field: &str) -> bool {
     roster_field.starts_with("mark:")
 }
 
-/// The entry without the fields of a roster that the release skips, and with each number of a mark as `#`.
+/// The entry without the fields of a roster that the release skips, and with each number of a mark as `#`. A release reads the first
+/// four words of a mark.
 fn as_read_by(release: &Release, entry: &Value) -> Value {
     let mut entry = entry.clone();
     let Some(fields) = entry["value"].as_object_mut() else { return entry };
@@ -340,7 +341,7 @@ fn as_read_by(release: &Release, entry: &Value) -> Value {
     }
     let is_number = |word: &str| word.bytes().all(|byte| byte.is_ascii_hexdigit());
     for (_, mark) in fields.iter_mut().filter(|(field, _)| is_mark(field)) {
-        let words = mark.as_str().unwrap().split(' ').map(|word| if is_number(word) { "#" } else { word });
+        let words = mark.as_str().unwrap().split(' ').take(4).map(|word| if is_number(word) { "#" } else { word });
         *mark = words.collect::<Vec<_>>().join(" ").into();
     }
     entry

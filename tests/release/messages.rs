@@ -129,6 +129,8 @@ fn capture(release: &Release, build: &Build) -> Vec<Vec<u8>> {
 
 /// Questions that the scenario causes in some runs only, depending on which node notices something first.
 const OCCASIONAL: [&str; 3] = ["suspect", "fences", "cede"];
+/// Questions that are still answered, but no longer asked. A released node takes a stopped node's leases from its stored names.
+const RETIRED: [&str; 1] = ["records"];
 
 pub fn record(release: &Release) {
     let released = Build::released(release);
@@ -332,7 +334,7 @@ pub fn the_questions_of_the_release_keep_their_form(release: &Release) {
         };
         match today.get(kind) {
             Some(forms) => assert!(forms.iter().any(is_kept), "keep the form of {known:#?} instead of {forms:#?}"),
-            None => assert!(OCCASIONAL.contains(&kind), "keep asking {kind:?}"),
+            None => assert!(OCCASIONAL.contains(&kind) || RETIRED.contains(&kind), "keep asking {kind:?}"),
         }
     }
 }

@@ -78,8 +78,11 @@ pub fn the_leases_that_a_released_node_stored_are_reclaimed(release: &Release) {
     let values = |server: &RedisServer| server.wire().run(&format!("MGET {}", LOCKS.join(" ")));
     let held = values(&server);
     assert!(!held.items().contains(&Reply::Nil), "{held:?}");
+    let stored = release.fixtures().read_json(FIXTURE);
+    let list: Vec<_> = stored["keys"].as_object().unwrap().keys().filter(|key| key.starts_with("lockgate:leases:")).collect();
+    assert!(!list.is_empty());
     eventually("the list is taken over", || {
-        server.wire().run("KEYS lockgate:leases:*").items().is_empty().then_some(())
+        list.iter().all(|key| server.wire().call(&["EXISTS", key]) == b":0\r\n").then_some(())
     });
     server.restart_empty();
     eventually("the locks are back", || (values(&server) == held).then_some(()));
