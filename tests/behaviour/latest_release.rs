@@ -28,6 +28,10 @@ const KNOWN_FAILURES: &[(Option<UpstreamKind>, &str)] = &[
     (Some(Quorum), "release_delay::an_owner_that_returns_in_time_keeps_its_lock"),
     // A repeat with `WAIT` stays registered as a waiter.
     (Some(Quorum), "acquire::the_holder_that_asks_again_gets_the_same_fence_and_a_fresh_lease"),
+    // These are new since the release.
+    (None, "acquire::withttl_reports_the_lease_that_was_granted"),
+    (None, "acquire::withttl_reports_what_is_left_of_max_hold"),
+    (None, "queue::an_owner_that_asks_again_after_its_timeout_keeps_its_position"),
 ];
 
 /// A case that is expected to fail can pass by chance, so it counts as passing only if it does so this often.

@@ -79,7 +79,8 @@ pub fn the_leases_that_a_released_node_stored_are_reclaimed(release: &Release) {
     let held = values(&server);
     assert!(!held.items().contains(&Reply::Nil), "{held:?}");
     let stored = release.fixtures().read_json(FIXTURE);
-    let list: Vec<_> = stored["keys"].as_object().unwrap().keys().filter(|key| key.starts_with("lockgate:leases:")).collect();
+    let list: Vec<_> =
+        stored["keys"].as_object().unwrap().keys().filter(|key| key.starts_with("lockgate:leases:")).collect();
     assert!(!list.is_empty());
     eventually("the list is taken over", || {
         list.iter().all(|key| server.wire().call(&["EXISTS", key]) == b":0\r\n").then_some(())

@@ -200,7 +200,7 @@ fn a_pattern_matches_no_data() {
 fn many_kinds_of_lock_under_one_prefix_get_a_rule_each_beside_data() {
     let kinds = ["chat", "crm", "email", "fax", "mail", "post", "slack", "sms", "voice"];
     let locks = held_once(kinds.map(|kind| format!("app:{kind}::1::2")));
-    assert_eq!(patterns(&locks), ["app:*"]);
+    assert_eq!(patterns(&locks), ["app:*::*::*"]);
     for data in
         ["b: SETEX app:seen::1 60 true", "b: SET app:seen::1 x1 NX\n b: SET app:seen::2 x1 NX", "b: GET app:config"]
     {

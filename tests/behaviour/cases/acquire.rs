@@ -15,6 +15,8 @@ cases! {
     by_default_a_lease_is_30_seconds_and_at_most_two_hours,
     without_a_ttl_the_lease_is_the_configured_one.with_config(SHORT_LEASES),
     a_ttl_above_the_maximum_is_cut.with_config(SHORT_LEASES),
+    withttl_reports_the_lease_that_was_granted.with_config(SHORT_LEASES),
+    withttl_reports_what_is_left_of_max_hold.with_config("lock_keys = [{ match = '*', max_hold = '1m' }]"),
     a_ttl_below_a_second_is_kept_to_the_millisecond,
     a_ttl_of_one_millisecond_is_not_forever.except(SHORTEST_LEASES),
     a_lock_belongs_to_the_database_of_its_connection.except(DATABASES),
@@ -109,6 +111,28 @@ const SHORT_LEASES: &str = "default_ttl = '7s'\nmax_ttl = '10s'";
 fn without_a_ttl_the_lease_is_the_configured_one(fixture: &Fixture) {
     fixture.client().acquires("orders:1", "ann");
     assert!((5_001..=7_000).contains(&fixture.lease_ms("orders:1")));
+}
+
+fn withttl_reports_the_lease_that_was_granted(fixture: &Fixture) {
+    let mut client = fixture.client();
+    let grants = [("", 7000), ("TTL 60000", 10_000), ("TTL 9000 SHARED", 9000), ("WAIT 9000 KEEPALIVE", 7000)];
+    for (number, (options, lease_ms)) in grants.into_iter().enumerate() {
+        let reply = client.run(format!("LOCK.ACQUIRE orders:{number} ann WITHTTL {options}").trim_end());
+        assert_eq!(reply.items()[1..], [Reply::Int(lease_ms)], "{options}");
+        let extend = format!("LOCK.EXTEND orders:{number} ann 60000 WITHTTL FENCE {}", reply.items()[0].int());
+        assert_eq!(client.run(&extend).items(), [1, 10_000].map(Reply::Int));
+    }
+    assert_eq!(client.run("LOCK.ACQUIRE orders:0 bob WITHTTL"), Reply::Nil);
+    assert_eq!(client.run("LOCK.EXTEND orders:0 bob 1000 WITHTTL"), Reply::Int(0));
+    assert!(client.run("LOCK.EXTEND orders:0 ann 1000 WITHTTL WITHTTL").is_error("ERR syntax"));
+}
+
+fn withttl_reports_what_is_left_of_max_hold(fixture: &Fixture) {
+    let mut client = fixture.client();
+    assert_eq!(client.run("LOCK.ACQUIRE orders:1 ann TTL 600000 WITHTTL").items()[1].int(), 60_000);
+    for line in ["LOCK.ACQUIRE orders:1 ann TTL 600000 WITHTTL", "LOCK.EXTEND orders:1 ann 600000 WITHTTL"] {
+        eventually("the lease is what is left", || (client.run(line).items()[1].int() < 59_990).then_some(()));
+    }
 }
 
 fn a_ttl_above_the_maximum_is_cut(fixture: &Fixture) {

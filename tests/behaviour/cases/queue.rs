@@ -19,6 +19,7 @@ cases! {
     a_wait_above_the_maximum_is_cut.with_config("max_wait = '60ms'"),
     a_waiter_whose_client_has_left_is_skipped,
     a_waiter_that_reconnects_soon_keeps_its_position.on_one_node(),
+    an_owner_that_asks_again_after_its_timeout_keeps_its_position.on_one_node(),
     the_newer_call_takes_over_and_the_older_one_gets_nil.on_one_node(),
     a_lease_that_ends_hands_the_lock_to_the_next_waiter,
     a_lease_that_was_lengthened_is_waited_out,
@@ -182,6 +183,21 @@ fn a_waiter_that_reconnects_soon_keeps_its_position(fixture: &Fixture) {
     queue[0].assert_waiting();
     bob.releases("orders:1", "bob");
     queue[0].expect_grant();
+}
+
+fn an_owner_that_asks_again_after_its_timeout_keeps_its_position(fixture: &Fixture) {
+    let mut ann = fixture.client();
+    ann.acquires("orders:1", "ann");
+    let mut queue = enqueue_all(fixture, "orders:1", &["bob", "cat"]);
+    // This call takes over the position of the first.
+    let mut bob = fixture.client();
+    assert_eq!(bob.run("LOCK.ACQUIRE orders:1 bob WAIT 100"), Reply::Nil);
+    bob.send_waiting_acquire("orders:1", "bob");
+    fixture.await_waiters("orders:1", 2);
+    assert_eq!(fixture.client().run("LOCK.POSITION orders:1 bob"), Reply::Int(1));
+    assert_eq!(fixture.client().run("LOCK.ACQUIRE orders:1 bob WAIT 100"), Reply::Nil);
+    ann.releases("orders:1", "ann");
+    queue[1].expect_grant();
 }
 
 fn the_newer_call_takes_over_and_the_older_one_gets_nil(fixture: &Fixture) {

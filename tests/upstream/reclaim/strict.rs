@@ -1,7 +1,7 @@
 //! With `failover.strict`, a lock has no second holder although its node and the master fail together.
 
 use super::client::{Client, FAILOVER_TIMEOUT, key};
-use super::deployment::{Deployment, LONG_GRACE};
+use super::deployment::Deployment;
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually, poll_until};
 use std::time::{Duration, Instant};
@@ -52,11 +52,8 @@ fn assert_guard_after_double_failure(topology: Topology, failure: Failure) {
     let refusal = ask_until_decided(&mut survivor, "never used").unwrap_err();
     assert!(refusal.starts_with("UNAVAILABLE"), "{refusal}");
     assert!(!matches!(survivor.try_call(&["LOCK.ACQUIRE", &key("lost"), "rival"]), Ok(Reply::Int(_))));
-    let health = format!(
-        "{:?}",
-        survivor.run("LOCK.HEALTH").field("reasons").items().iter().map(Reply::text).collect::<Vec<_>>()
-    );
-    assert!(health.contains("restart_guard") || health.contains("restart guard"), "{health}");
+    let reasons = survivor.run("LOCK.HEALTH").field("reasons");
+    assert!(reasons.items().iter().any(|reason| reason.field("code").text() == "restart_guard"), "{reasons:?}");
     assert_eq!(survivor.run("SET {b}data 1").text(), "OK");
     assert_eq!(survivor.run(&format!("LOCK.EXTEND {} bob 60000", key("restored"))), Reply::Int(1));
 
@@ -84,7 +81,7 @@ fn a_double_failure_in_a_cluster_begins_a_guard() {
 }
 
 fn assert_no_guard_after_single_failures(topology: Topology, failure: Failure) {
-    let mut deployment = start(topology, &format!("{LONG_GUARD}{GRACE}").replace("'1s'", "'10s'"));
+    let mut deployment = start(topology, &format!("{LONG_GUARD}failover.grace = '10s'"));
     deployment.client(0).acquire("held", "ann");
     for node in 0..2 {
         deployment.stop_node(node);
@@ -119,11 +116,11 @@ fn a_rolling_update_and_a_cluster_failover_begin_no_guard() {
 fn a_node_that_cannot_see_failovers_grants_nothing_and_forwards_data() {
     let server = RedisServer::start();
     server.wire().run("ACL SETUSER default -info");
-    let node = Lockgate::for_server_with(&server, &format!("{LONG_GUARD}{LONG_GRACE}"));
+    let node = Lockgate::for_server_with(&server, &format!("{LONG_GUARD}{GRACE}"));
     node.await_log("does not show its failovers");
     let mut client = Client::new(&node);
     let refusal = client.try_call(&["LOCK.ACQUIRE", "job", "ann"]).unwrap_err();
-    assert!(refusal.contains("turn failover.strict off"), "{refusal}");
+    assert!(refusal.starts_with("UNAVAILABLE") && refusal.contains("failover.strict"), "{refusal}");
     assert_eq!(client.run("SET data 1").text(), "OK");
 }
 

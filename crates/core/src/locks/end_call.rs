@@ -34,14 +34,17 @@ impl WaitQueue {
         }
     }
 
-    /// Answers nil to a call whose wait is over. A polling `SET NX` client keeps its queue position for its next poll.
+    /// Answers nil to a call whose wait is over. A polling `SET NX` client and an owner keep their positions for their next calls.
     fn end_wait(&mut self, id: CallId, now: MonotonicTime) {
         if self.is_client_blocked(id) && self.calls[id].request.ticket_ms > 0 {
             self.calls[id].request.may_wait = false;
-            self.issue_poll_ticket(id, now);
-        } else {
-            self.reject(id, AcquireResult::NotGranted, now);
+            return self.issue_poll_ticket(id, now);
         }
+        let call = &self.calls[id];
+        if let Some(position) = call.queue_position().filter(|_| call.is_pending() && !call.is_set_nx()) {
+            self.reserved_positions.reserve_after_timeout(call.request.caller.clone(), position, &self.settings, now);
+        }
+        self.reject(id, AcquireResult::NotGranted, now);
     }
 
     /// Answers nil to a queued call that is past its deadline, unless its reservation of the lock is still being confirmed.

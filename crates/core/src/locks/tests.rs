@@ -368,6 +368,9 @@ fn a_timeout_that_races_with_the_grant_leaves_the_lock_to_the_next() {
     assert_eq!(scenario.complete_release(), [""; 0]);
     assert_eq!(scenario.reply_held(held_by_other()), ["undo 101"]);
     assert_eq!(scenario.reply_free(), [""; 0]);
+    assert!(!scenario.queue.is_idle(), "ann's position is kept for a second");
+    scenario.now = scenario.now.plus_ms(1000);
+    scenario.step(Event::Tick);
     assert!(scenario.queue.is_idle());
 }
 

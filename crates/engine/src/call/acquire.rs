@@ -38,7 +38,7 @@ use crate::wait_queues::WaitQueues;
 use crate::context::RequestContext;
 use crate::error::LockError;
 use crate::freeze::ensure_not_frozen;
-use crate::reply::{CallResult, LockReply, integer};
+use crate::reply::{CallResult, LockReply, array, integer};
 use crate::value::parse_fence;
 
 /// Runs `LOCK.ACQUIRE` and `LOCK.ACQUIREALL`.
@@ -230,7 +230,10 @@ impl<C: Caller> AcquireCall<'_, C> {
 
         match answer {
             AcquireResult::Granted { grant, is_new, .. } => {
-                let reply = integer(grant.fence.0);
+                let reply = match args.reports_ttl {
+                    true => array([integer(grant.fence.0), integer(self.granted_ms(lease.lease_ms, &grant, is_new))]),
+                    false => integer(grant.fence.0),
+                };
                 self.record_grant(lease, grant, is_new, now);
                 Ok(reply)
             }
@@ -251,6 +254,12 @@ impl<C: Caller> AcquireCall<'_, C> {
                 Err(LockError::unavailable(why, CommandOutcome::NotGranted))
             }
         }
+    }
+
+    /// The lease of `grant`. That of a repeat ends at `max_hold`.
+    pub(super) fn granted_ms(&self, lease_ms: u64, grant: &Grant, is_new: bool) -> u64 {
+        let left_ms = self.acquirer.holds.remaining_hold_ms(self.key, &self.ctx.user, &grant.value);
+        left_ms.filter(|_| !is_new).map_or(lease_ms, |left_ms| lease_ms.min(left_ms.max(1)))
     }
 
     /// Records the hold, and starts or stops its renewal on the client's connection.

@@ -287,6 +287,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
             meta,
             binding,
             fence: None,
+            reports_ttl: false,
         };
         let call = AcquireCall { acquirer, ctx, key, args, arrived_at: acquirer.clock.now() };
         let mut request = call.build_request();

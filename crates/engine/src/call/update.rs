@@ -23,7 +23,7 @@ use lockgate_upstream::call::{CallError, Caller};
 
 use crate::context::RequestContext;
 use crate::error::{LockError, UnconfirmedChange};
-use crate::reply::{CallResult, LockReply, integer};
+use crate::reply::{CallResult, LockReply, array, integer};
 use crate::value::parse_fence;
 
 /// How often `LOCK.EXTEND` is sent if replies are lost. Resending is safe, but each attempt can take the full reply timeout.
@@ -51,8 +51,24 @@ impl Updater {
         key: LockKey,
         owner: OwnerId,
         ttl_ms: u64,
-        mut fence: Option<Fence>,
+        fence: Option<Fence>,
+        reports_ttl: bool,
     ) -> CallResult {
+        Ok(match self.extend_hold(ctx, key, owner, ttl_ms, fence).await? {
+            Some(lease_ms) if reports_ttl => array([LockReply::Integer(1), integer(lease_ms)]),
+            lease_ms => LockReply::Integer(lease_ms.is_some().into()),
+        })
+    }
+
+    /// Returns the new lease, or `None` if the owner does not hold the lock.
+    async fn extend_hold<C: Caller>(
+        self: &Arc<Self>,
+        ctx: &RequestContext<C>,
+        key: LockKey,
+        owner: OwnerId,
+        ttl_ms: u64,
+        mut fence: Option<Fence>,
+    ) -> Result<Option<u64>, LockError> {
         let Updater { settings, holds, tasks, .. } = &**self;
         self.confirmation.ensure_not_cut_off(&key)?;
         let mut lease_ms = settings.lease_ms_for_key(&key, &ctx.user, Some(ttl_ms));
@@ -62,7 +78,7 @@ impl Updater {
         {
             let left_ms = holds.remaining_hold_ms(&key, &ctx.user, &held.value).unwrap_or(u64::MAX);
             if left_ms == 0 {
-                return Ok(LockReply::Integer(0));
+                return Ok(None);
             }
             // Require the current fence, because the remaining hold time was computed for this hold only.
             lease_ms = lease_ms.min(left_ms);
@@ -91,7 +107,7 @@ impl Updater {
                 if extended?.0 == HolderOutcome::NotHeld {
                     this.queue_driver.recheck_key(&key);
                 }
-                return Ok(LockReply::Integer(0));
+                return Ok(None);
             };
             let now = this.clock.now();
             this.holds.apply(hold_key, HoldChange::Extended { hold: None, until: now.plus_ms(lease_ms) }, now);
@@ -102,7 +118,7 @@ impl Updater {
             // The automatic renewal was scheduled for the previous lease. It runs only now, because it would change the lease that is being confirmed.
             this.keepalives.request_recheck(&key, owner.as_bytes());
             confirmed.map_err(|why| LockError::unconfirmed(&key, UnconfirmedChange::Extension, why))?;
-            Ok(LockReply::Integer(1))
+            Ok(Some(lease_ms))
         };
         DetachOnDrop::new(tasks, work).await
     }
@@ -125,8 +141,7 @@ impl Updater {
         lease_ms: u64,
     ) -> Result<AcquireResult, LockError> {
         let sent_at = self.clock.now();
-        let extended = self.extend(ctx, key.clone(), owner.clone(), lease_ms, Some(fence)).await?;
-        if extended != LockReply::Integer(1) {
+        if self.extend_hold(ctx, key.clone(), owner.clone(), lease_ms, Some(fence)).await?.is_none() {
             return Ok(AcquireResult::NotGranted);
         }
         // Renewals compare the full value, which only the upstream knows.

@@ -217,8 +217,8 @@ impl LockService {
         match command {
             LockCommand::Acquire(_) => unreachable!("`pending_call_future` dispatches acquires"),
             LockCommand::Release { .. } => unreachable!("its batch answers every release that was admitted"),
-            LockCommand::Extend { key, owner, ttl_ms, fence } => {
-                changes.updater.extend(ctx, at(key), owner, ttl_ms, fence).await
+            LockCommand::Extend { key, owner, ttl_ms, fence, reports_ttl } => {
+                changes.updater.extend(ctx, at(key), owner, ttl_ms, fence, reports_ttl).await
             }
             // Boxed, to keep the future small for the frequent command above.
             LockCommand::Transfer(args) => Box::pin(changes.updater.transfer(ctx, args)).await,

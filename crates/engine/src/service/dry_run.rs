@@ -62,6 +62,9 @@ impl DryRun {
     }
 
     pub fn run(&mut self, call: &SeenCall) {
+        // The tasks that a node starts would ask its peers and the upstream. They are dropped with this set.
+        let tasks = tokio::task::LocalSet::new();
+        let _context = tasks.enter();
         let service = self.service.clone();
         let rules = service.state.settings.lock_keys.read(LockKeyRules::clone);
         if call.command.is_empty() || self.is_run_by_engine(&rules, call) {

@@ -57,6 +57,7 @@ const TTL_ARG: ArgumentDoc =
 const WAIT_ARG: ArgumentDoc =
     ArgumentDoc { display_text: "ms", ..keyword_option("WAIT", "wait-ms", ArgumentKind::Integer) };
 const ASYNC_ARG: ArgumentDoc = ArgumentDoc { is_optional: true, ..keyword_arg("async", "ASYNC") };
+const WITHTTL_ARG: ArgumentDoc = ArgumentDoc { is_optional: true, ..keyword_arg("withttl", "WITHTTL") };
 const PRIORITY_ARG: ArgumentDoc = keyword_option("PRIORITY", "level", PRIORITY_CHOICES);
 const META_ARG: ArgumentDoc = keyword_option("META", "text", ArgumentKind::String);
 const KEEPALIVE_OR_EPHEMERAL: ArgumentDoc = optional_arg(
@@ -79,7 +80,8 @@ const FENCE_ARG: ArgumentDoc = keyword_option("FENCE", "fence", ArgumentKind::In
 const COUNT_ARG: ArgumentDoc = keyword_option("COUNT", "count", ArgumentKind::Integer);
 const NUMKEYS_ARG: ArgumentDoc = required_arg("numkeys", ArgumentKind::Integer);
 const KEYS_ARG: ArgumentDoc = repeated_arg("key", ArgumentKind::Key);
-const EXTEND_ARGS: &[ArgumentDoc] = &[KEY_ARG, OWNER_ARG, required_arg("ttl", ArgumentKind::Integer), FENCE_ARG];
+const EXTEND_ARGS: &[ArgumentDoc] =
+    &[KEY_ARG, OWNER_ARG, required_arg("ttl", ArgumentKind::Integer), FENCE_ARG, WITHTTL_ARG];
 const REQUIRED_FENCE_ARG: ArgumentDoc = required_arg("fence", ArgumentKind::Integer);
 const GUARDED_COMMAND_ARGS: ArgumentDoc =
     ArgumentDoc { is_repeatable: true, ..optional_arg("arg", ArgumentKind::String) };
@@ -150,6 +152,7 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
             MODE_ARG,
             FENCE_ARG,
             ASYNC_ARG,
+            WITHTTL_ARG,
         ],
         ..BLOCKING_SPEC
     },
@@ -169,6 +172,7 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
             KEEPALIVE_OR_EPHEMERAL,
             MODE_ARG,
             ASYNC_ARG,
+            WITHTTL_ARG,
         ],
         ..BLOCKING_SPEC
     },

@@ -1,4 +1,4 @@
-//! Queue positions of disconnected waiters, reserved for a short time in case they retry.
+//! Queue positions of waiters that have disconnected or timed out, reserved for a short time in case they retry.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,10 @@ use crate::locks::event::Principal;
 use crate::locks::rank::QueuePosition;
 use crate::locks::settings::QueueSettings;
 
-/// The queue positions kept for disconnected waiters: at most one per caller, and at most `max_waiters` in all.
+/// How long an owner whose wait has timed out can ask again without losing its position.
+const AFTER_TIMEOUT_MS: u64 = 1000;
+
+/// The queue positions kept for such waiters: at most one per caller, and at most `max_waiters` in all.
 #[derive(Debug, Default)]
 pub struct ReservedQueuePositions {
     by_caller: FastMap<Principal, (QueuePosition, MonotonicTime)>,
@@ -19,15 +22,34 @@ pub struct ReservedQueuePositions {
 
 impl ReservedQueuePositions {
     pub fn reserve(&mut self, actor: Principal, position: QueuePosition, settings: &QueueSettings, now: MonotonicTime) {
+        self.reserve_until(actor, position, settings, now.plus_ms(settings.position_reservation_ms));
+    }
+
+    pub fn reserve_after_timeout(
+        &mut self,
+        actor: Principal,
+        position: QueuePosition,
+        settings: &QueueSettings,
+        now: MonotonicTime,
+    ) {
+        self.reserve_until(actor, position, settings, now.plus_ms(AFTER_TIMEOUT_MS));
+    }
+
+    fn reserve_until(
+        &mut self,
+        actor: Principal,
+        position: QueuePosition,
+        settings: &QueueSettings,
+        until: MonotonicTime,
+    ) {
         // A one-off SET NX has no identity by which its retry could be recognized.
         if matches!(actor, Principal::Call(_)) {
             return;
         }
-        let until = now.plus_ms(settings.position_reservation_ms);
         if self.by_caller.insert(actor.clone(), (position, until)).is_none() {
             self.bytes += actor.size_bytes();
         }
-        self.by_expiry.push_back((until, actor));
+        self.by_expiry.insert(self.by_expiry.partition_point(|(other, _)| *other <= until), (until, actor));
         while self.by_expiry.len() > settings.max_waiters.max(1) {
             self.remove_oldest();
         }

@@ -20,7 +20,7 @@ use crate::context::RequestContext;
 use crate::error::LockError;
 use crate::holds::RecordedLease;
 use crate::renewal::InitialLease;
-use crate::reply::{CallResult, LockReply};
+use crate::reply::{CallResult, LockReply, array, integer};
 use crate::stats::TrackedRequest;
 
 type Context = RequestContext<LinkCaller>;
@@ -123,7 +123,7 @@ impl AsyncCall {
         let now = self.record_result(&result);
         match (result, answer) {
             (Err(error), _) => CallEnd::Failed(Box::new(error)),
-            (Ok(LockReply::Integer(_)), Some(AcquireResult::Granted { grant, is_new, offered_at, .. })) => {
+            (Ok(_), Some(AcquireResult::Granted { grant, is_new, offered_at, .. })) => {
                 let earliest_start = offered_at.max(lease.earliest_start());
                 let first_lease = self.recorded_lease(&grant);
                 let extended_ms = extended_until.map_or(u64::MAX, |until| until.micros_since(now) / 1000);
@@ -132,6 +132,14 @@ impl AsyncCall {
             }
             _ if deadline.is_none_or(|deadline| now >= deadline) => CallEnd::TimedOut,
             _ => CallEnd::Cancelled,
+        }
+    }
+
+    /// The reply to a call that is granted at once.
+    pub fn grant_reply(&self, RecordedGrant { grant, is_new, lease_ms, .. }: &RecordedGrant) -> LockReply {
+        match self.args.reports_ttl {
+            true => array([integer(grant.fence.0), integer(self.as_acquire().granted_ms(*lease_ms, grant, *is_new))]),
+            false => integer(grant.fence.0),
         }
     }
 

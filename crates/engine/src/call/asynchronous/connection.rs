@@ -28,7 +28,7 @@ use crate::call::pending::CallStage;
 use crate::context::RequestContext;
 use crate::error::LockError;
 use crate::renewal::KeepaliveLocks;
-use crate::reply::{CallResult, LockReply, integer};
+use crate::reply::{CallResult, LockReply};
 
 /// A call that is neither granted nor refused within this time is answered with 0, so that the replies behind it can go out.
 const FIRST_ANSWER_TIMEOUT_MS: u64 = 1000;
@@ -186,7 +186,7 @@ impl AsyncCalls {
             () = clock.sleep_ms(FIRST_ANSWER_TIMEOUT_MS, None) => Progress::Running(running),
         };
         match progress {
-            Progress::Ended(CallEnd::Granted(granted)) if is_connected() => return Ok(integer(granted.grant.fence.0)),
+            Progress::Ended(CallEnd::Granted(granted)) if is_connected() => return Ok(call.grant_reply(&granted)),
             Progress::Ended(CallEnd::Failed(error)) => return Err(*error),
             Progress::Ended(end) => self.add_outcome(Outcome::of_call(call, end)),
             // The call has to be polled once more, because it would wake the session.

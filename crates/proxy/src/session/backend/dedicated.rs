@@ -519,7 +519,7 @@ impl DedicatedBackend {
             ConnectionEffect::Exec => ExpectedReply::Exec,
             ConnectionEffect::Discard => ExpectedReply::Discard,
             ConnectionEffect::Watch => {
-                self.record_watch(args.get(1..).unwrap_or_default());
+                self.record_watch(args);
                 on_success(StateChange::Watch)
             }
             ConnectionEffect::Unwatch => on_success(StateChange::Unwatch),

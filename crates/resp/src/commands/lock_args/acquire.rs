@@ -46,6 +46,8 @@ pub struct AcquireArgs {
     pub mode: LockMode,
     /// If set, the call only resumes the owner's hold with this fencing token, and never takes the lock.
     pub fence: Option<Fence>,
+    /// A grant is answered with its lease besides the fence.
+    pub reports_ttl: bool,
 }
 
 impl AcquireArgs {
@@ -60,7 +62,7 @@ impl AcquireArgs {
         let (mut ttl_ms, mut wait_ms, mut level, mut meta, mut binding) = (None, None, None, None, None);
         let (mut remaining, mut fence) = (options.iter(), None);
         let (mut shared, mut limit, mut permits) = (None, None, None);
-        let mut asynchronous = None;
+        let (mut asynchronous, mut with_ttl) = (None, None);
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
             match lowercase_into(option, &mut [0; OPTION_NAME_MAX_BYTES]).unwrap_or_default() {
@@ -72,6 +74,7 @@ impl AcquireArgs {
                 b"fence" if positional_level.is_none() => set_option_once(&mut fence, option, parse_fence(value()?))?,
                 b"shared" => set_option_once(&mut shared, option, Ok(()))?,
                 b"async" => set_option_once(&mut asynchronous, option, Ok(()))?,
+                b"withttl" => set_option_once(&mut with_ttl, option, Ok(()))?,
                 b"limit" => set_option_once(&mut limit, option, parse_permit_count("LIMIT", value()?))?,
                 b"permits" => set_option_once(&mut permits, option, parse_permit_count("PERMITS", value()?))?,
                 b"meta" => set_option_once(&mut meta, option, Ok(value()?))?,
@@ -99,8 +102,24 @@ impl AcquireArgs {
             binding: binding.unwrap_or_default(),
             mode,
             fence,
+            reports_ttl: with_ttl.is_some(),
         })
     }
+}
+
+/// Parses the options of `LOCK.EXTEND`. Returns the fence, and whether it has `WITHTTL`.
+pub(super) fn parse_extend_options(options: &[&[u8]]) -> Result<(Option<Fence>, bool), String> {
+    let (mut fence, mut with_ttl) = (None, None);
+    let mut remaining = options.iter();
+    while let Some(option) = remaining.next() {
+        let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
+        match lowercase_into(option, &mut [0; OPTION_NAME_MAX_BYTES]).unwrap_or_default() {
+            b"fence" if fence.is_none() => fence = Some(parse_fence(value()?)?),
+            b"withttl" => set_option_once(&mut with_ttl, option, Ok(()))?,
+            _ => return Err(syntax_error(option)),
+        }
+    }
+    Ok((fence, with_ttl.is_some()))
 }
 
 fn parse_permit_count(name: &str, text: &[u8]) -> Result<u64, String> {

@@ -6,7 +6,7 @@
 //! LOCK.PRIORITY   key owner level [TTL ms] [WAIT ms [ASYNC]] [META text] [KEEPALIVE | EPHEMERAL] [SHARED | LIMIT n [PERMITS k]]
 //! LOCK.POLL       [WAIT ms]
 //! LOCK.RELEASE    key owner [FENCE n]
-//! LOCK.EXTEND     key owner ttl [FENCE n]          (also LOCK.REFRESH)
+//! LOCK.EXTEND     key owner ttl [FENCE n] [WITHTTL] (also LOCK.REFRESH)
 //! LOCK.GUARD      key fence command [arg …]
 //! LOCK.TRANSFER   key from to [TTL ms] [FENCE n]
 //! LOCK.CANCEL     key owner
@@ -119,7 +119,7 @@ pub struct LockGuardArgs {
 pub enum LockCommand {
     Acquire(AcquireArgs),
     Release { key: Arc<[u8]>, owner: OwnerId, fence: Option<Fence> },
-    Extend { key: Arc<[u8]>, owner: OwnerId, ttl_ms: u64, fence: Option<Fence> },
+    Extend { key: Arc<[u8]>, owner: OwnerId, ttl_ms: u64, fence: Option<Fence>, reports_ttl: bool },
     Transfer(LockTransferArgs),
     Info { key: Arc<[u8]> },
     Holders { key: Arc<[u8]>, owner: Option<OwnerId> },
@@ -166,8 +166,14 @@ impl LockCommand {
                 LockCommand::Release { key: key(), owner: parse_owner(params[1])?, fence }
             }
             "lock.extend" | "lock.refresh" => {
-                let fence = parse_single_option("fence", &params[3..])?.map(parse_fence).transpose()?;
-                LockCommand::Extend { key: key(), owner: parse_owner(params[1])?, ttl_ms: parse_ttl(params[2])?, fence }
+                let (fence, reports_ttl) = acquire::parse_extend_options(&params[3..])?;
+                LockCommand::Extend {
+                    key: key(),
+                    owner: parse_owner(params[1])?,
+                    ttl_ms: parse_ttl(params[2])?,
+                    fence,
+                    reports_ttl,
+                }
             }
             "lock.transfer" => LockCommand::Transfer(LockTransferArgs::parse(params)?),
             "lock.info" => LockCommand::Info { key: key() },
