@@ -1,4 +1,4 @@
-//! `/metrics` in the Prometheus text format. Labels never contain keys, owners or other client-supplied values.
+//! `/metrics` in the Prometheus text format. Labels never contain owners, or the IDs in keys.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -15,6 +15,7 @@ use prometheus_client::registry::Registry;
 
 use super::response::{ApiResult, api_error};
 use super::state::SharedState;
+use lockgate_core::profile::Counts;
 use lockgate_engine::{DurationHistogram, Metrics};
 use lockgate_health::{HealthReport, HealthStatus, ServerInfo};
 use lockgate_tls::{TlsRole, ValidityPeriod, effective_validity_per_file};
@@ -174,6 +175,7 @@ impl Collector for MetricsSnapshot {
         self.encode_cert_expiry(encoder)?;
         self.encode_reclaim(encoder)?;
         self.encode_fair(encoder)?;
+        self.encode_profile(encoder)?;
         let (shadow, taken) = (stats.shadow_estimates.named_counts(), &self.dedicated_links_by_reason);
         for (name, help, label, counts) in [
             ("lock_results", "Lock requests by result", "result", &stats.requests_by_outcome[..]),
@@ -236,6 +238,30 @@ impl MetricsSnapshot {
         let help = "0 if a file that the setting names has expired or is not yet valid, else 1";
         let valid = by_setting.iter().map(|(setting, (_, is_valid))| (*setting, ConstGauge::new(i64::from(*is_valid))));
         family(encoder, "tls_valid", help, "setting", valid)
+    }
+
+    fn encode_profile(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let kinds = &self.lock_metrics.profile;
+        let mut all = Counts::default();
+        kinds.values().for_each(|counts| all.add(*counts));
+        let overruns_help = "Releases and extensions that came after the lease had ended";
+        let overlaps_help = "Overruns during which another owner had the lock";
+        encode_metric(encoder, "lock_overruns", overruns_help, &ConstCounter::new(all.overruns))?;
+        encode_metric(encoder, "lock_overlaps", overlaps_help, &ConstCounter::new(all.overlaps))?;
+        let counters: [GaugeSpec<Counts, f64>; 7] = [
+            ("profile_grants", "New holds", |kind| kind.grants as f64),
+            ("profile_wait_seconds", "Total of the waits", |kind| kind.waited_ms as f64 / 1e3),
+            ("profile_hold_seconds", "Total of the holds", |kind| kind.held_us as f64 / 1e6),
+            ("profile_timeouts", "Waits that timed out", |kind| kind.timeouts as f64),
+            ("profile_near_expiry", "Holds released after over 80 % of their lease", |kind| kind.near_expiry as f64),
+            ("profile_overruns", overruns_help, |kind| kind.overruns as f64),
+            ("profile_overlaps", overlaps_help, |kind| kind.overlaps as f64),
+        ];
+        for (name, help, read) in counters {
+            let series = kinds.iter().map(|(label, counts)| (&**label, ConstCounter::new(read(counts))));
+            family(encoder, name, help, "kind", series)?;
+        }
+        Ok(())
     }
 
     fn encode_fair(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {

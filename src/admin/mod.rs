@@ -9,6 +9,7 @@ mod health;
 mod locks;
 mod metrics;
 mod page;
+mod profile;
 mod response;
 mod serve;
 mod state;
@@ -136,6 +137,8 @@ fn admin_http_routes(admin: SharedState) -> Routes {
         .route("/api/cleanup", lock_command_route(MethodFilter::POST, "LOCK.CLEANUP"))
         .route("/api/locks", get(locks::list_locks))
         .route("/api/locks/{*key}", get(locks::inspect_lock).delete(locks::force).post(locks::promote_waiter))
+        .route("/api/profile", get(profile::profile))
+        .route("/api/history", get(profile::search_history))
         .route("/api/freezes", get(freezes::list).post(freezes::freeze).delete(freezes::thaw))
         .route("/api/queue-status", get(stats::list_wait_queues))
         .route("/api/pool-stats", get(stats::pool_stats))

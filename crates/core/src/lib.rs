@@ -10,6 +10,7 @@ pub mod group;
 pub mod hash;
 pub mod locks;
 pub mod mode;
+pub mod profile;
 pub mod reclaim;
 pub mod text;
 pub mod value;

@@ -1,10 +1,12 @@
 //! The reports on this node as a whole: metrics, `LOCK.STATS`, `LOCK.NODES` and the `# Lockgate` section of `INFO`.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use lockgate_config::Mode;
+use lockgate_core::profile::Counts;
 use lockgate_health::UnprotectedLocks;
 use lockgate_store::Store;
 use lockgate_telemetry::events::{EventHub, LockCallOutcome};
@@ -81,6 +83,8 @@ pub struct Metrics {
     pub hold_time: DurationHistogram,
     /// Time from a release to the next waiter's grant.
     pub hand_over_latency: DurationHistogram,
+    /// By the label of the kind of lock.
+    pub profile: BTreeMap<String, Counts>,
 }
 
 /// Builds metrics and status replies from the statistics of all components.
@@ -115,6 +119,7 @@ impl NodeReports<'_> {
         let fair = self.fair_table.status();
         let (queue_depth, longest_wait_ms) = self.local_waiters.totals();
         Metrics {
+            profile: stats.profile.counts_by_label(),
             requests: counts.requests,
             requests_by_outcome: [
                 ("granted", ends(LockCallOutcome::Granted)),

@@ -277,6 +277,9 @@ impl SentRelease<'_> {
             }
             HolderOutcome::HeldByAnother => {}
         }
+        if let Some(owner) = owner.filter(|_| freed.outcome != HolderOutcome::Applied) {
+            holds.report_missing_hold(key, (owner.as_bytes(), false), self.client);
+        }
     }
 
     /// Records the end of one hold. `key` is the lock or a hold key.

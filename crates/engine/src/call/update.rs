@@ -85,6 +85,7 @@ impl Updater {
             fence = fence.or(parse_fence(&held.value));
         }
         let delivered_fence = self.delivered_fence(ctx, &key, &owner);
+        let client = ctx.client.clone();
         let this = self.clone();
         let caller = ctx.client_link.clone();
         let service = ctx.service_link.clone();
@@ -107,6 +108,7 @@ impl Updater {
                 if extended?.0 == HolderOutcome::NotHeld {
                     this.queue_driver.recheck_key(&key);
                 }
+                this.holds.report_missing_hold(&key, (owner.as_bytes(), false), &client);
                 return Ok(None);
             };
             let now = this.clock.now();

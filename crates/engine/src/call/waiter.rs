@@ -476,6 +476,9 @@ impl<C: Caller> Waiter<C> {
                 }
                 return Ok(None);
             }
+            if *is_new && self.state.position.arrival_us != 0 && !self.is_delayed_retry {
+                self.waiters.stats.profile.update(&self.key, |kind| kind.counts.contended += 1);
+            }
             return Ok(Some(answer));
         }
     }

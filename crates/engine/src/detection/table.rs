@@ -98,6 +98,15 @@ impl DetectionTable {
         if let KeyScope::Detected(form) = self.scope_of(key) { Some(form) } else { None }
     }
 
+    /// The glob of the family of `key`, if that has more than the names which differ from it in their IDs.
+    pub fn wide_family_of(&self, key: &LockKey) -> Option<Vec<u8>> {
+        let families = self.families.read();
+        families
+            .find(key.db, &key.name)
+            .filter(|family| family.pattern.is_wide())
+            .map(|family| family.pattern.glob.clone())
+    }
+
     /// The family in which `key` is a lock if it has `token`.
     pub(super) fn family_of_lock(&self, key: &LockKey, token: &[u8]) -> Option<StoredFamily> {
         self.families.read().find(key.db, &key.name).filter(|family| family.tokens.fits(token)).cloned()

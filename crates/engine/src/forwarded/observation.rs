@@ -418,6 +418,12 @@ impl Interests {
                     false => call.learn(script, &self.tokens, learning.numbers.as_deref(), (before, after), reply),
                 }
             }
+            let has_no_token =
+                |read: &KeyProbe| read.stored_mask == 0 && !matches!(read.kind, KeyKind::Unknown | KeyKind::Other);
+            if self.is_release && effect.before.as_ref().is_some_and(has_no_token) && has_no_token(after) {
+                let token = write.tokens.first().filter(|_| interest.scope.has_library_locks() && reply.is_some());
+                token.inspect(|token| targets.holds.report_missing_hold(key, (token, true), client));
+            }
             // Detection may just have made pollers of the key's waiters.
             let has_fair_state = interest.has_fair_state
                 || (interest.learning.is_some() && targets.fair.table().interest_in(key.cached_hash()).0);

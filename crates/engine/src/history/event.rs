@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::MonotonicTime;
+use lockgate_telemetry::events::OtherHolder;
 
 use crate::hold_id::HoldId;
 
@@ -23,11 +24,15 @@ pub enum HistoryKind {
     Timeout,
     Cancelled,
     Deadlock,
+    /// A release or extension came after the lease had ended.
+    Overrun,
+    /// An overrun during which another owner had the lock.
+    Overlap,
 }
 
 impl HistoryKind {
     /// Indexed by discriminant.
-    pub const ALL: [(HistoryKind, &'static str); 9] = [
+    pub const ALL: [(HistoryKind, &'static str); 11] = [
         (HistoryKind::Acquired, "acquired"),
         (HistoryKind::Released, "released"),
         (HistoryKind::Forced, "forced"),
@@ -37,6 +42,8 @@ impl HistoryKind {
         (HistoryKind::Timeout, "timeout"),
         (HistoryKind::Cancelled, "cancelled"),
         (HistoryKind::Deadlock, "deadlock"),
+        (HistoryKind::Overrun, "overrun"),
+        (HistoryKind::Overlap, "overlap"),
     ];
 
     pub fn name(self) -> &'static str {
@@ -79,4 +86,6 @@ pub struct HistoryEntry {
     pub elapsed_ms: Option<u64>,
     pub client: ClientLabel,
     pub node: Arc<str>,
+    /// For an overlap, if it is known.
+    pub other: Option<OtherHolder>,
 }

@@ -1,9 +1,9 @@
 //! This node's history: rings of events, sharded by key.
 
-use lockgate_core::domain::{KeyHashSet, LockKey, MonotonicTime};
+use lockgate_core::domain::{Db, KeyHashSet, LockKey, MonotonicTime};
 use parking_lot::Mutex;
 
-use super::event::HistoryEvent;
+use super::event::{HistoryEvent, HistoryKind};
 use super::ring::{EventRing, Record};
 use crate::hold_id::HoldId;
 
@@ -35,26 +35,40 @@ impl HistoryLog {
     /// The event of a hold key goes to its lock.
     #[inline]
     pub fn record(&self, key: &LockKey, event: &HistoryEvent<'_>) {
+        // The end of a hold is found through its grant.
+        let has_name = !matches!(event.kind, HistoryKind::Released | HistoryKind::Expired);
+        let name = has_name.then(|| (key.db, key.lock_name()));
         match key.holder() {
-            None => self.record_by_hash(key.cached_hash(), event),
+            None => self.record_by_hash(key.cached_hash(), name, event),
             Some(_) => self.record_by_hash(
                 key.lock().cached_hash(),
+                name,
                 &HistoryEvent { hold: event.hold.map(HoldId::in_group), ..*event },
             ),
         }
     }
 
-    pub fn record_by_hash(&self, key_hash: u64, event: &HistoryEvent<'_>) {
+    pub fn record_by_hash(&self, key_hash: u64, name: Option<(Db, &[u8])>, event: &HistoryEvent<'_>) {
         if let Some(shard) = self.shard(key_hash) {
-            shard.lock().push(key_hash, event);
+            shard.lock().push(key_hash, name, event);
         }
     }
 
-    /// The last `count` events of `key`, in the order in which they were recorded.
-    pub fn read<T>(&self, key: &LockKey, count: usize, convert: impl Fn(Record<'_>) -> T) -> Vec<T> {
+    /// Passes all events to `visit`, in no particular order.
+    pub fn for_each(&self, mut visit: impl FnMut(Record<'_>)) {
+        self.shards.iter().for_each(|shard| shard.lock().records(|_| true).for_each(&mut visit));
+    }
+
+    /// The time up to which events of any key may have been dropped.
+    pub fn any_dropped_until(&self) -> Option<MonotonicTime> {
+        self.shards.iter().filter_map(|shard| shard.lock().dropped_until).max()
+    }
+
+    /// The last `count` events of `key`, in the order in which they were recorded. `convert` can leave some out.
+    pub fn read<T>(&self, key: &LockKey, count: usize, convert: impl Fn(Record<'_>) -> Option<T>) -> Vec<T> {
         let Some(shard) = self.shard(key.cached_hash()) else { return Vec::new() };
         let mut events: Vec<T> =
-            shard.lock().records(|hash| hash == key.cached_hash()).take(count).map(convert).collect();
+            shard.lock().records(|hash| hash == key.cached_hash()).filter_map(convert).take(count).collect();
         events.reverse();
         events
     }

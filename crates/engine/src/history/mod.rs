@@ -7,4 +7,4 @@ mod timeline;
 
 pub use event::{HistoryEntry, HistoryEvent, HistoryKind, LEASE_END_LAG_MS};
 pub use log::HistoryLog;
-pub use timeline::merge_timeline;
+pub use timeline::{find_overrun, merge_timeline};

@@ -1,11 +1,12 @@
 //! Encoded events of many keys, in a bounded queue of blocks. There is no index, so that recording is one append; a query scans.
 //!
 //! A record is four little-endian `u64`s (key hash, time, hold, and the packed duration, kind and two lengths), the owner and the client.
+//! If the kind has [`HAS_KEY`], the key's database, the length of its name and that name follow.
 
 use std::collections::VecDeque;
 
 use lockgate_core::client::ClientLabel;
-use lockgate_core::domain::MonotonicTime;
+use lockgate_core::domain::{Db, MonotonicTime};
 
 use super::event::{HistoryEvent, HistoryKind};
 use crate::hold_id::HoldId;
@@ -14,6 +15,10 @@ const HEADER_BYTES: usize = 32;
 /// Longer owners are truncated.
 const OWNER_BYTES_MAX: usize = 1024;
 const LENGTH_BITS: u32 = 12;
+const HAS_KEY: u8 = 1 << 7;
+const KEY_HEADER_BYTES: usize = 6;
+/// A search does not find a longer name.
+const NAME_BYTES_MAX: usize = 1024;
 const UNKNOWN_DURATION: u32 = u32::MAX;
 /// A full ring drops one block, which is at most this fraction of it.
 const BLOCKS_MIN: usize = 16;
@@ -44,6 +49,8 @@ pub struct EventRing {
 #[derive(Debug)]
 pub struct Record<'a> {
     key_hash: u64,
+    /// The database and the name, unless the event may be about a key that is no lock.
+    pub key: Option<(Db, &'a [u8])>,
     pub kind: HistoryKind,
     pub at: MonotonicTime,
     pub owner: &'a [u8],
@@ -58,21 +65,29 @@ impl EventRing {
     }
 
     #[inline]
-    pub fn push(&mut self, key_hash: u64, event: &HistoryEvent<'_>) {
+    pub fn push(&mut self, key_hash: u64, key: Option<(Db, &[u8])>, event: &HistoryEvent<'_>) {
+        let key = key.filter(|(_, name)| name.len() <= NAME_BYTES_MAX);
         let owner = &event.owner[..event.owner.len().min(OWNER_BYTES_MAX)];
         let client = event.client.map_or(&[][..], ClientLabel::as_bytes);
-        let len = HEADER_BYTES + owner.len() + client.len();
+        let len = HEADER_BYTES + owner.len() + client.len() + key.map_or(0, |(_, name)| KEY_HEADER_BYTES + name.len());
         if self.current.bytes.capacity() - self.current.bytes.len() < len && !self.begin_block(len, event.at) {
             return;
         }
         let elapsed_ms = event.elapsed_us.and_then(|us| u32::try_from(us / 1000).ok()).unwrap_or(UNKNOWN_DURATION);
         let lengths = ((owner.len() << LENGTH_BITS) | client.len()) as u64;
-        let packed = (u64::from(elapsed_ms) << 32) | ((event.kind as u64) << (2 * LENGTH_BITS)) | lengths;
+        let kind = event.kind as u8 | key.map_or(0, |_| HAS_KEY);
+        let packed = (u64::from(elapsed_ms) << 32) | (u64::from(kind) << (2 * LENGTH_BITS)) | lengths;
         let header = [key_hash, event.at.0, event.hold.map_or(0, |hold| hold.0), packed].map(u64::to_le_bytes);
         let block = &mut self.current;
         block.bytes.extend_from_slice(header.as_flattened());
         block.bytes.extend_from_slice(owner);
         block.bytes.extend_from_slice(client);
+        if let Some((db, name)) = key {
+            block
+                .bytes
+                .extend_from_slice(&(u64::from(db) | (name.len() as u64) << 32).to_le_bytes()[..KEY_HEADER_BYTES]);
+            block.bytes.extend_from_slice(name);
+        }
         block.event_count += 1;
         block.latest_at = block.latest_at.max(event.at);
     }
@@ -130,9 +145,17 @@ fn decode_record<'a>(bytes: &mut &'a [u8]) -> Option<Record<'a>> {
     let (owner, rest) = bytes.split_at_checked(length(LENGTH_BITS))?;
     let (client, rest) = rest.split_at_checked(length(0))?;
     *bytes = rest;
-    let (kind, _) = *HistoryKind::ALL.get(usize::from((packed >> (2 * LENGTH_BITS)) as u8))?;
+    let kind = (packed >> (2 * LENGTH_BITS)) as u8;
+    let mut key = None;
+    if kind & HAS_KEY != 0 {
+        let (db, rest) = rest.split_first_chunk()?;
+        let (name_len, rest) = rest.split_first_chunk()?;
+        *bytes = rest;
+        key = Some((Db::from_le_bytes(*db), bytes.split_off(..usize::from(u16::from_le_bytes(*name_len)))?));
+    }
+    let (kind, _) = *HistoryKind::ALL.get(usize::from(kind & !HAS_KEY))?;
     let elapsed_ms = Some(packed >> 32).filter(|ms| *ms != u64::from(UNKNOWN_DURATION));
-    Some(Record { key_hash, kind, at, owner, hold: HoldId::from_number(hold), elapsed_ms, client })
+    Some(Record { key_hash, key, kind, at, owner, hold: HoldId::from_number(hold), elapsed_ms, client })
 }
 
 #[cfg(test)]
@@ -147,8 +170,8 @@ mod tests {
             let event = HistoryEvent::new(kind, &[b'x'; 5000], MonotonicTime(7));
             let hold = Some(HoldId(9));
             let elapsed_us = Some(2500);
-            ring.push(1, &HistoryEvent { hold, elapsed_us, client: Some(&client), ..event });
-            ring.push(2, &HistoryEvent::new(kind, b"", MonotonicTime(8)));
+            ring.push(1, None, &HistoryEvent { hold, elapsed_us, client: Some(&client), ..event });
+            ring.push(2, None, &HistoryEvent::new(kind, b"", MonotonicTime(8)));
             let full = ring.records(|hash| hash == 1).next().unwrap();
             let bare = ring.records(|hash| hash == 2).next().unwrap();
             assert_eq!((full.kind.name(), full.at.0, full.hold, full.elapsed_ms), (name, 7, hold, Some(2)));
@@ -161,8 +184,9 @@ mod tests {
     fn a_full_ring_drops_the_oldest_events_and_counts_them() {
         for bytes_max in [10, 100, 4096] {
             let mut ring = EventRing::new(bytes_max);
-            (1..=1000)
-                .for_each(|at| ring.push(1, &HistoryEvent::new(HistoryKind::Acquired, b"ann", MonotonicTime(at))));
+            (1..=1000).for_each(|at| {
+                ring.push(1, None, &HistoryEvent::new(HistoryKind::Acquired, b"ann", MonotonicTime(at)))
+            });
             let kept: Vec<u64> = ring.records(|hash| hash == 1).map(|record| record.at.0).collect();
             assert_eq!(kept, Vec::from_iter((ring.dropped_count + 1..=1000).rev()));
             assert_eq!(ring.dropped_until, Some(MonotonicTime(ring.dropped_count)));

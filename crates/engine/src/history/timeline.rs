@@ -1,6 +1,8 @@
 //! Merges the events that the nodes have recorded for one key. A hold can begin on one node and end on another, so only the merged events
 //! show whose lock a `DEL` has released, and whether a lease ended without a release.
 
+use lockgate_telemetry::events::OtherHolder;
+
 use super::event::{HistoryEntry, HistoryKind, LEASE_END_LAG_MS};
 use crate::hold_id::HoldId;
 
@@ -76,7 +78,37 @@ pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: &[HoldId]) -> Vec
     timeline.extend(holds.iter().enumerate().filter_map(|(at, hold)| expiry(hold, successor(&holds, at), current)));
     timeline.sort_by_key(|entry| entry.at_us);
     timeline.reverse();
+    for at in 0..timeline.len() {
+        if let (HistoryEntry { kind: HistoryKind::Overlap, owner, .. }, earlier) = (&timeline[at], &timeline[at + 1..])
+        {
+            timeline[at].other = find_overrun(earlier, owner).and_then(|overrun| overrun.other);
+        }
+    }
     timeline
+}
+
+pub struct Overrun<'a> {
+    pub expiry: &'a HistoryEntry,
+    /// The first who has had the lock since.
+    pub other: Option<OtherHolder>,
+}
+
+/// Finds the expiry of the latest hold of `owner` in a `timeline`, unless its overrun is there already.
+pub fn find_overrun<'a>(timeline: &'a [HistoryEntry], owner: &[u8]) -> Option<Overrun<'a>> {
+    let is_about_hold = |entry: &HistoryEntry| {
+        entry.owner == owner
+            && !matches!(
+                entry.kind,
+                HistoryKind::Timeout | HistoryKind::Cancelled | HistoryKind::Deadlock | HistoryKind::Lost
+            )
+    };
+    let at = timeline.iter().position(is_about_hold).filter(|at| timeline[*at].kind == HistoryKind::Expired)?;
+    let is_shared = |entry: &HistoryEntry| entry.hold.is_some_and(HoldId::is_in_group);
+    let is_rival =
+        |entry: &&HistoryEntry| entry.kind == HistoryKind::Acquired && !(is_shared(entry) && is_shared(&timeline[at]));
+    let other = timeline[..at].iter().rfind(is_rival);
+    let other = other.map(|grant| OtherHolder { owner: grant.owner.clone(), client: grant.client.clone() });
+    Some(Overrun { expiry: &timeline[at], other })
 }
 
 /// The next hold that cannot overlap the one at `at`.
@@ -116,7 +148,7 @@ mod tests {
         let at_us = at_ms * 1000;
         let owner = owner.into();
         let client = Default::default();
-        HistoryEntry { kind, at_us, owner, hold, elapsed_ms: None, client, node: "a".into() }
+        HistoryEntry { kind, at_us, owner, hold, elapsed_ms: None, client, node: "a".into(), other: None }
     }
 
     fn shown(entries: &[HistoryEntry], current: Option<HoldId>) -> Vec<String> {

@@ -8,16 +8,17 @@ use lockgate_core::domain::{Fence, LockKey, MonotonicTime, OwnerId};
 use lockgate_core::locks::wait::{HeldBy, Hold};
 use lockgate_core::mode::LockMode;
 use lockgate_core::value::LockValue;
-use lockgate_telemetry::events::{EventHub, LockEventKind};
+use lockgate_telemetry::events::{EventClient, EventHub, LockEventKind};
 
 use super::change::{EndCause, Ended, GrantKind, Granted, HoldChange};
 use super::expiry_schedule::{ExpirySchedule, TrackedLease};
 use super::index::HolderIndex;
+use super::lapsed::{LateCall, LateCalls};
 use super::record::NewHold;
 use super::table::{EndedHoldStatus, HoldTable};
 use crate::clock::Clock;
 use crate::history::{HistoryEvent, HistoryKind, HistoryLog};
-use crate::hold_id::HoldId;
+use crate::hold_id::{HoldId, token_hold_key};
 use crate::keepalives::KeepaliveRegistry;
 use crate::settings::LockSettings;
 use crate::stats::LockStats;
@@ -34,6 +35,7 @@ pub struct Holds {
     by_user: HolderIndex<Arc<[u8]>>,
     /// Filled only while events have a subscriber or an audit log.
     by_expiry: ExpirySchedule,
+    late_calls: LateCalls,
     /// Holds that began on this node, plus holds that began elsewhere and ended here, so that releases never outnumber holds.
     started_count: AtomicU64,
     /// Holds that were released or transferred through this node.
@@ -56,11 +58,12 @@ impl Holds {
         events: Arc<EventHub>,
     ) -> Self {
         Holds {
-            table: HoldTable::new(history.clone(), !settings.reclaims()),
+            table: HoldTable::new(history.clone(), stats.profile.clone(), !settings.reclaims()),
             by_owner: HolderIndex::default(),
             indexes_owners: AtomicBool::new(false),
             by_user: HolderIndex::default(),
             by_expiry: ExpirySchedule::default(),
+            late_calls: LateCalls::default(),
             started_count: AtomicU64::new(0),
             released_count: AtomicU64::new(0),
             clock,
@@ -139,6 +142,10 @@ impl Holds {
         let Granted { kind, client, lease_ms, tracks_connection, .. } = *granted;
         if self.table.record_grant(key, NewHold { id: kind.id(), client, tracks_connection, lease_ms }, at) {
             self.started_count.fetch_add(1, Ordering::Relaxed);
+            if !matches!(kind, GrantKind::Acquire { is_new: false, .. }) {
+                let lock = &*key.lock();
+                self.stats.profile.update(lock, |kind| kind.record_grant(lock));
+            }
         }
         let holder = || match kind {
             GrantKind::Acquire { owner, fence, .. } | GrantKind::Transfer { owner, fence } => {
@@ -301,6 +308,27 @@ impl Holds {
         }
     }
 
+    /// Records that a release or extension has not found the hold of `owner`, which `is_token` of a library or else a `LOCK.*` owner.
+    #[cold]
+    pub fn report_missing_hold(&self, key: &LockKey, (owner, is_token): (&[u8], bool), client: &EventClient) {
+        let (has_lapsed_here, at) = (self.take_lapsed(key, owner, is_token), self.clock.now());
+        if has_lapsed_here || self.late_calls.may_ask_peers(at) {
+            let (key, owner, client) = (key.clone(), owner.into(), client.clone());
+            self.late_calls.push(LateCall { key, owner, is_token, client, at, has_lapsed_here });
+        }
+    }
+
+    /// Whether this node has seen a lease end that such a call may be about.
+    pub fn take_lapsed(&self, key: &LockKey, owner: &[u8], is_token: bool) -> bool {
+        let hold = is_token.then(|| HoldId::from_set_nx_value(owner));
+        let hold_key = if is_token { token_hold_key(key, owner) } else { key.for_holder(owner) };
+        [key, &hold_key].into_iter().any(|key| self.table.take_lapsed(key, hold, self.clock.now()))
+    }
+
+    pub async fn next_late_call(&self) -> LateCall {
+        self.late_calls.next().await
+    }
+
     /// Frees the part of the limit of `user` that `hold` takes, after a read has shown that it has ended unseen.
     pub fn drop_from_user_index(&self, user: &Arc<[u8]>, hold: &Hold) {
         // Compare the holder, because the key may have been granted again during the read.
@@ -389,7 +417,7 @@ mod tests {
             let clock = Clock::start(settings.clock.clone());
             let history = Arc::new(HistoryLog::new(settings.history_bytes_max));
             let events = EventHub::new("node".into(), 100);
-            let stats = Arc::new(LockStats::new(clock.clone(), events.clone(), history.clone()));
+            let stats = Arc::new(LockStats::new(clock.clone(), events.clone(), history.clone(), Default::default()));
             Holds::new(clock, Arc::new(settings), Arc::default(), history, stats, events)
         }
     }
@@ -457,7 +485,7 @@ mod tests {
         }
 
         fn history(&self) -> Vec<&'static str> {
-            self.holds.history.read(&self.key, 10, |record| record.kind.name())
+            self.holds.history.read(&self.key, 10, |record| Some(record.kind.name()))
         }
 
         fn event_count(&self) -> usize {

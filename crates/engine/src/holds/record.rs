@@ -86,6 +86,13 @@ impl HoldRecord {
         self.expires_at.is_some_and(|until| until.get() > now.0)
     }
 
+    /// Whether less than a fifth of its first lease is left. A later lease counts from another time, and a renewal keeps it short.
+    #[inline]
+    pub fn is_near_expiry(&self, now: MonotonicTime) -> bool {
+        let is_near = |until: MonotonicTime| until.micros_since(now) < now.micros_since(self.granted_at()) / 4;
+        self.expires_at().is_some_and(is_near) && self.granted_at_and_flags & LEASE_COUNT == 0
+    }
+
     /// Whether this node has seen the hold end.
     pub fn is_ended(&self) -> bool {
         self.granted_at_and_flags & ENDED != 0

@@ -8,10 +8,12 @@ use lockgate_core::locks::wait::HeldBy;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::lapsed::LapsedHolds;
 use super::record::{HoldRecord, NewHold, RecordedLease};
 use super::record_map::RecordMap;
 use crate::history::HistoryLog;
 use crate::hold_id::HoldId;
+use crate::stats::Profile;
 
 /// Enough shards that workers rarely contend.
 const HOLD_TABLE_SHARDS: usize = 32;
@@ -46,7 +48,7 @@ impl HoldShard {
     ///
     /// A limited number of others is kept. A hold may have been extended unseen, and one that seems released may be the next hold, if the
     /// release was recorded late. Holds without a lease are dropped last, because they are the ones that get stuck.
-    fn drop_expired(&mut self, history: &HistoryLog, now: MonotonicTime) -> usize {
+    fn drop_expired(&mut self, ends: &LeaseEnds, now: MonotonicTime) -> usize {
         let mut live = 0;
         let mut unlimited = 0;
         for hold in self.records.values() {
@@ -58,7 +60,7 @@ impl HoldShard {
             self.records.retain(|hash, hold| {
                 let is_kept = hold.is_live(now) || (hold.is_unlimited() && has_room(unlimited));
                 if !is_kept {
-                    record_lease_end(history, hash, hold, now);
+                    ends.record(hash, hold, now);
                 }
                 is_kept
             });
@@ -83,20 +85,38 @@ impl HoldShard {
         });
     }
 
-    fn make_room(&mut self, history: &HistoryLog, now: MonotonicTime) -> bool {
+    fn make_room(&mut self, ends: &LeaseEnds, now: MonotonicTime) -> bool {
         if self.records.len() >= self.sweep_at_len.max(SHARD_SWEEP_MIN_HOLDS)
             && (self.records.len() < HOLDS_PER_SHARD_MAX || now >= self.next_sweep)
         {
-            self.drop_expired(history, now);
+            self.drop_expired(ends, now);
         }
         self.records.len() < HOLDS_PER_SHARD_MAX
     }
 }
 
-/// Keeps the end of a lease in the history when its record is dropped or replaced.
-fn record_lease_end(history: &HistoryLog, key_hash: u64, hold: &HoldRecord, now: MonotonicTime) {
-    if let Some(event) = hold.lease_end_event(now) {
-        history.record_by_hash(key_hash, &event);
+/// Learns how the leases in the table end.
+#[derive(Debug, Default)]
+struct LeaseEnds {
+    history: Arc<HistoryLog>,
+    lapsed: LapsedHolds,
+    profile: Arc<Profile>,
+}
+
+impl LeaseEnds {
+    /// Keeps the end of a lease when its record is dropped or replaced.
+    fn record(&self, key_hash: u64, hold: &HoldRecord, now: MonotonicTime) {
+        if let Some(event) = hold.lease_end_event(now) {
+            self.history.record_by_hash(key_hash, None, &event);
+            self.lapsed.insert(key_hash, hold.id);
+        }
+    }
+
+    #[inline]
+    fn record_release(&self, key: &LockKey, hold: &HoldRecord, now: MonotonicTime) {
+        if hold.is_near_expiry(now) {
+            self.profile.update(&key.lock(), |kind| kind.counts.near_expiry += 1);
+        }
     }
 }
 
@@ -120,19 +140,23 @@ impl EndedHoldStatus {
 pub struct HoldTable {
     shards: [Mutex<HoldShard>; HOLD_TABLE_SHARDS],
     untracked_grants: LogRateLimiter,
-    history: Arc<HistoryLog>,
+    ends: LeaseEnds,
     keeps_keys: bool,
 }
 
 impl HoldTable {
-    pub fn new(history: Arc<HistoryLog>, keeps_keys: bool) -> Self {
-        HoldTable { history, keeps_keys, ..HoldTable::default() }
+    pub fn new(history: Arc<HistoryLog>, profile: Arc<Profile>, keeps_keys: bool) -> Self {
+        HoldTable {
+            ends: LeaseEnds { history, profile, lapsed: LapsedHolds::default() },
+            keeps_keys,
+            ..HoldTable::default()
+        }
     }
 
     /// Records a grant. Returns `false` if the holder merely reacquired the recorded hold. A `SET NX` is always a new hold.
     pub(super) fn record_grant(&self, key: &LockKey, new: NewHold<'_>, now: MonotonicTime) -> bool {
         let (hash, mut shard) = self.shard(key);
-        if !shard.make_room(&self.history, now) && shard.records.get(hash).is_none() {
+        if !shard.make_room(&self.ends, now) && shard.records.get(hash).is_none() {
             drop(shard);
             self.count_untracked_grant();
             return true;
@@ -151,7 +175,7 @@ impl HoldTable {
         }
         let is_repeat = hold.id == new.id && new.id.fence().is_some() && hold.expires_at().is_some();
         if !is_repeat {
-            record_lease_end(&self.history, hash, hold, now);
+            self.ends.record(hash, hold, now);
         }
         let replaced =
             std::mem::replace(hold, if is_repeat { hold.repeated(new, now) } else { HoldRecord::new(new, now) });
@@ -211,6 +235,7 @@ impl HoldTable {
             return shard.replaced.remove(index).map(|(_, hold, _)| hold);
         }
         let hold = shard.records.get(hash).filter(|hold| !hold.is_ended() && is_released(hold, false))?.clone();
+        self.ends.record_release(key, &hold, sent_at);
         shard.end(hash);
         Some(hold)
     }
@@ -238,15 +263,26 @@ impl HoldTable {
             return EndedHoldStatus::Unknown;
         };
         let status = match hold.expires_at() {
-            Some(_) if hold.is_live(now) => EndedHoldStatus::Held(now.micros_since(hold.granted_at())),
+            Some(_) if hold.is_live(now) => {
+                self.ends.record_release(key, hold, now);
+                EndedHoldStatus::Held(now.micros_since(hold.granted_at()))
+            }
             Some(_) => {
-                record_lease_end(&self.history, hash, hold, now);
+                self.ends.record(hash, hold, now);
                 EndedHoldStatus::Expired
             }
             None => EndedHoldStatus::Unknown,
         };
         shard.end(hash);
         status
+    }
+
+    /// Whether the lease of a library's `hold`, or else of a `LOCK.*` hold, has ended without a release. Once its record is gone, it says so only once.
+    pub(super) fn take_lapsed(&self, key: &LockKey, hold: Option<HoldId>, now: MonotonicTime) -> bool {
+        let (hash, shard) = self.shard(key);
+        let is_named = |id: HoldId| hold.map_or(id.fence().is_some(), |hold| hold == id);
+        let is_lapsed = |record: &HoldRecord| is_named(record.id) && record.lease_end_event(now).is_some();
+        self.ends.lapsed.take(hash, hold) || shard.records.get(hash).is_some_and(is_lapsed)
     }
 
     /// The fence of the key's live hold.
@@ -295,7 +331,7 @@ impl HoldTable {
     }
 
     pub fn count_live_holds(&self, now: MonotonicTime) -> usize {
-        self.shards.iter().map(|shard| shard.lock().drop_expired(&self.history, now)).sum()
+        self.shards.iter().map(|shard| shard.lock().drop_expired(&self.ends, now)).sum()
     }
 
     fn read<T>(&self, key: &LockKey, read: impl FnOnce(&HoldRecord) -> Option<T>) -> Option<T> {

@@ -21,7 +21,7 @@ use crate::watch::{
     CapabilityProbes, EventPublisher, KeyPolling, KeyTracking, LeaseChecks, NodeMessenger, ServerProbes,
     WatchLinkDriver, WatchLinkUsers, on_peer_changes, watch_upstream,
 };
-use crate::{fair, reclaim};
+use crate::{fair, query, reclaim};
 
 #[derive(Clone, Copy)]
 enum Task {
@@ -40,11 +40,12 @@ enum Task {
     Deadlocks,
     QuorumMasters,
     ExpiryEvents,
+    Overruns,
     HealthAlerts,
 }
 
 /// The tasks other than the watch link, with the names that they have in the log.
-const TASKS: [(Task, &str); 16] = [
+const TASKS: [(Task, &str); 17] = [
     (Task::Detection, "detection"),
     (Task::Adoption, "adoption"),
     (Task::DetectionByWaiters, "detection by waiters"),
@@ -60,6 +61,7 @@ const TASKS: [(Task, &str); 16] = [
     (Task::Deadlocks, "deadlock detection"),
     (Task::QuorumMasters, "quorum masters"),
     (Task::ExpiryEvents, "expiry events"),
+    (Task::Overruns, "overruns"),
     (Task::HealthAlerts, "health alerts"),
 ];
 
@@ -144,6 +146,7 @@ impl LockService {
                 .run()
                 .await
             }
+            Task::Overruns => query::report_overruns(&self.queries.history_query.collector, &self.state.stats).await,
             Task::HealthAlerts => {
                 run_health_alerts(&self.state.clock, &self.state.settings, self.node_id(), &self.node.upstream_health)
                     .await
@@ -246,7 +249,8 @@ impl LockService {
             .answer_peer_rpc(request)
             .or_else(|| queries.waiter_counts.answer_peer_rpc(request))
             .or_else(|| libraries.holders.answer_peer_rpc(request))
-            .or_else(|| queries.history_query.answer_peer_rpc(request))
+            .or_else(|| queries.history_query.answer_peer_rpc(request, origin))
+            .or_else(|| self.profile_query().answer_peer_rpc(request))
             .or_else(|| state.inherited_positions.answer_peer_rpc(request, reserved_ms, state.clock.now()))
             .or_else(|| queues.deadlocks.answer_peer_rpc(request))
             .or_else(|| changes.grants.answer_fence_offset_rpc(request))

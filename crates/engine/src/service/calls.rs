@@ -30,7 +30,7 @@ use crate::deadlock::PipelinedReleases;
 use crate::error::LockError;
 use crate::forwarded::WriteObserver;
 use crate::freeze::{FreezeCommands, FreezeListing};
-use crate::query::{HolderList, LockObserver};
+use crate::query::{HolderList, LockObserver, ProfileQuery};
 use crate::renewal::KeepaliveLocks;
 use crate::reply::{CallResult, LockReply};
 use crate::settings::LockKeyRule;
@@ -238,7 +238,8 @@ impl LockService {
                 Box::pin(waiters.promote(ctx, at(key), owner, priority)).await
             }
             LockCommand::Queue { key, count } => Box::pin(waiters.list_waiters(ctx, at(key), count)).await,
-            LockCommand::History { key, count } => Box::pin(queries.history_query.run(ctx, at(key), count)).await,
+            LockCommand::History(args) => Box::pin(queries.history_query.run(ctx, args)).await,
+            LockCommand::Profile(args) => Box::pin(self.profile_query().run(ctx, args)).await,
             LockCommand::List(args) => Box::pin(queries.listing.list(ctx, args)).await,
             LockCommand::Force { key } => Box::pin(self.force().run(ctx, at(key))).await,
             LockCommand::AcquireAll(args) => {
@@ -257,6 +258,10 @@ impl LockService {
             LockCommand::Graph => Ok(Box::pin(queries.deadlock_history.wait_graph_reply()).await),
             LockCommand::Deadlocks { count } => Ok(Box::pin(queries.deadlock_history.history_reply(count)).await),
         }
+    }
+
+    pub(super) fn profile_query(&self) -> ProfileQuery<'_> {
+        ProfileQuery { profile: &self.state.stats.profile, rpc: &self.state.rpc }
     }
 
     fn holder_list(&self) -> HolderList<'_> {

@@ -29,14 +29,17 @@ use crate::peers::run_name;
 use crate::peers::{
     DeadNodeCleanup, InheritedQueuePositions, Leadership, LocalNode, Membership, PeerConfigSync, PeerRpc,
 };
-use crate::query::{HistoryQuery, LocalWaiters, LockDirectory, LockListing, LockScanner, WaiterCommands, WaiterCounts};
+use crate::query::{
+    AuditReader, HistoryCollector, HistoryQuery, LocalWaiters, LockDirectory, LockListing, LockScanner, WaiterCommands,
+    WaiterCounts,
+};
 use crate::queue_driver::{PeerNotices, QueueDriver};
 use crate::quorum::QuorumWrites;
 use crate::reclaim::{NameRequests, ReclaimPeers, Reclaimer, Registrars};
 use crate::reclaim_state::ReclaimState;
 use crate::renewal::Renewals;
 use crate::settings::{LockKeyRules, LockSettings};
-use crate::stats::{LockStats, ShadowModeEstimator};
+use crate::stats::{LockStats, Profile, ShadowModeEstimator};
 use crate::tasks::BackgroundTasks;
 use crate::wait_queues::WaitQueues;
 use lockgate_core::reclaim::strict::StrictState;
@@ -105,7 +108,9 @@ impl State {
         let keepalives = Arc::new(keepalives);
         let tasks = Arc::<BackgroundTasks>::default();
         let history = Arc::new(HistoryLog::new(settings.history_bytes_max));
-        let stats = Arc::new(LockStats::new(clock.clone(), events.clone(), history.clone()));
+        let families = detection_table.clone();
+        let profile = Profile::new(Box::new(move |key| families.wide_family_of(key)));
+        let stats = Arc::new(LockStats::new(clock.clone(), events.clone(), history.clone(), profile));
         let holds = Arc::new(Holds::new(
             clock.clone(),
             settings.clone(),
@@ -514,17 +519,21 @@ impl Queries {
             local_waiters.clone(),
             waiter_counts.clone(),
         ));
-        let history_query = Arc::new(HistoryQuery {
+        let collector = Arc::new(HistoryCollector {
             clock: state.clock.clone(),
             settings: state.settings.clone(),
-            store: state.store.clone(),
             membership: state.membership.clone(),
             rpc: state.rpc.clone(),
             holds: state.holds.clone(),
             history: state.history.clone(),
             detection_table: state.detection_table.clone(),
-            reader: libraries.reader.clone(),
             holders: libraries.holders.clone(),
+        });
+        let history_query = Arc::new(HistoryQuery {
+            store: state.store.clone(),
+            audit: Arc::new(AuditReader::new(collector.clone(), state.events.clone(), state.tasks.clone())),
+            collector,
+            reader: libraries.reader.clone(),
             listing: listing.clone(),
         });
         let deadlock_history = Arc::new(DeadlockHistory::new(

@@ -8,7 +8,7 @@ use lockgate_telemetry::events::LockCallOutcome;
 use parking_lot::{Mutex, MutexGuard};
 
 /// Workers beyond this number share shards.
-const COUNTER_SHARDS: usize = 64;
+pub(super) const COUNTER_SHARDS: usize = 64;
 /// Limit on the rules, and on the users, that get counters of their own. The rest share one counter, which bounds memory.
 const COUNTER_LABELS_MAX: usize = 1000;
 /// The label of the counter that the rules or users beyond `COUNTER_LABELS_MAX` share.
@@ -143,12 +143,17 @@ impl Default for ShardedCounters {
     }
 }
 
+#[inline]
+pub(super) fn thread_shard_index() -> usize {
+    static NEXT: AtomicUsize = AtomicUsize::new(0);
+    thread_local!(static INDEX: usize = NEXT.fetch_add(1, Ordering::Relaxed));
+    INDEX.with(|index| *index) % COUNTER_SHARDS
+}
+
 impl ShardedCounters {
     /// Locks the current thread's shard.
     pub fn lock_thread_shard(&self) -> MutexGuard<'_, LockCounters> {
-        static NEXT: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static INDEX: usize = NEXT.fetch_add(1, Ordering::Relaxed));
-        self.0[INDEX.with(|index| *index) % COUNTER_SHARDS].lock()
+        self.0[thread_shard_index()].lock()
     }
 
     pub fn sum(&self) -> LockCounters {

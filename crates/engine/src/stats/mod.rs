@@ -2,13 +2,14 @@
 
 mod counters;
 mod event_log;
-
+mod profile;
 mod shadow;
 mod slow_log;
 mod tracker;
 
 pub use counters::{DurationHistogram, DurationMetric, GrantCounts, GrantCountsByName, LatencySummary};
 
+pub use profile::Profile;
 pub use shadow::{ShadowCounts, ShadowModeEstimator, ShadowedSetNx};
 pub use tracker::{RequestTracker, TrackedRequest};
 
@@ -57,6 +58,7 @@ impl HandOverStartTimes {
 /// Logs, counts and publishes lock events.
 pub struct LockStats {
     pub counters: ShardedCounters,
+    pub profile: Arc<Profile>,
     /// Calls refused for lack of permissions.
     pub denied_count: AtomicU64,
     /// Deadlocks whose victim was on this node.
@@ -75,8 +77,9 @@ pub struct LockStats {
 }
 
 impl LockStats {
-    pub fn new(clock: Clock, events: Arc<EventHub>, history: Arc<HistoryLog>) -> Self {
+    pub fn new(clock: Clock, events: Arc<EventHub>, history: Arc<HistoryLog>, profile: Profile) -> Self {
         LockStats {
+            profile: Arc::new(profile),
             counters: ShardedCounters::default(),
             denied_count: AtomicU64::new(0),
             deadlock_count: AtomicU64::new(0),
@@ -139,6 +142,7 @@ impl LockStats {
             | LockEventKind::Forced { held_us: Some(us) }
             | LockEventKind::Transferred { held_us: Some(us), .. } => {
                 self.counters.lock_thread_shard().record_duration(DurationMetric::Hold, us);
+                self.profile.update(key, |kind| kind.record_hold(us));
                 self.slow_log.record(SlowLogKind::Hold, us / 1000, key, owner, at_ms);
             }
             LockEventKind::ReleasedAfterExpiry | LockEventKind::Lost { reason: "expired" } => {

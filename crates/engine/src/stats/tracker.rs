@@ -13,6 +13,9 @@ use crate::history::{HistoryEvent, HistoryKind};
 
 use crate::reply::{CallResult, LockReply};
 
+/// Stands for the wait of a poller whose retry is granted.
+const RETRY_WAIT_MS: u64 = u64::MAX;
+
 /// A lock request, as statistics and events describe it.
 pub struct TrackedRequest<'a> {
     /// A request for several keys is counted under its first key.
@@ -69,7 +72,7 @@ impl RequestTracker<'_> {
     /// Makes a poller's granted retry count as a wait since `first_attempt_at`. Without that time it counts as a call that does not wait,
     /// because the end of a hold is no timeout.
     pub fn count_as_retry(&mut self, first_attempt_at: Option<MonotonicTime>) {
-        self.request.wait_ms = first_attempt_at.map_or(0, |_| u64::MAX);
+        self.request.wait_ms = first_attempt_at.map_or(0, |_| RETRY_WAIT_MS);
         self.request.arrived_at = first_attempt_at.unwrap_or(self.request.arrived_at);
     }
 
@@ -108,6 +111,16 @@ impl RequestTracker<'_> {
         match is_counted_after_reply {
             true => self.stats.counters.lock_thread_shard().record_ended_request(rule, user, outcome, elapsed_us),
             false => self.stats.counters.lock_thread_shard().record_outcome(rule, user, outcome, elapsed_us),
+        }
+        let is_granted_at_once =
+            outcome == LockCallOutcome::Granted && is_counted_after_reply && wait_ms != RETRY_WAIT_MS;
+        if let Some(key) = keys.first().filter(|_| !is_granted_at_once && outcome != LockCallOutcome::Failed) {
+            self.stats.profile.update(key, |kind| {
+                kind.counts.contended += u64::from(wait_ms == RETRY_WAIT_MS);
+                kind.counts.refused += u64::from(outcome == LockCallOutcome::Refused);
+                kind.counts.timeouts += u64::from(outcome == LockCallOutcome::TimedOut);
+                may_wait.then(|| kind.record_wait(elapsed_us / 1000));
+            });
         }
         if may_wait && matches!(outcome, LockCallOutcome::TimedOut | LockCallOutcome::Cancelled) {
             let kind = if outcome == LockCallOutcome::TimedOut { HistoryKind::Timeout } else { HistoryKind::Cancelled };

@@ -125,7 +125,8 @@ pub fn required_permission(request: &LockRequest) -> Option<RequiredPermission> 
         | LockCommand::Cancel { .. }
         | LockCommand::Promote { .. }
         | LockCommand::Queue { .. }
-        | LockCommand::History { .. }
+        | LockCommand::History(_)
+        | LockCommand::Profile(_)
         | LockCommand::List(_)
         | LockCommand::AcquireAll(_)
         | LockCommand::ReleaseAll { .. } => None,

@@ -307,7 +307,35 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
         summary: "Lists a lock's latest events on all nodes, newest first.",
         since_version: "0.2.0",
         complexity: "O(N) with N being the number of events that a node keeps",
-        arguments: &[KEY_ARG, COUNT_ARG],
+        arguments: &[
+            KEY_ARG,
+            COUNT_ARG,
+            keyword_option("OWNER", "owner", ArgumentKind::String),
+            keyword_option("SINCE", "since-unix-ms", ArgumentKind::Integer),
+            keyword_option("UNTIL", "until-unix-ms", ArgumentKind::Integer),
+            ArgumentDoc { is_optional: true, ..keyword_arg("glob", "GLOB") },
+        ],
+        ..SLOW_READ_SPEC
+    },
+    LockSpec {
+        name: "lock.profile",
+        arity: -1,
+        summary: "Returns the waits, holds and overruns of each kind of lock on all nodes.",
+        since_version: "0.5.0",
+        complexity: "O(N) with N being the number of kinds",
+        arguments: &[
+            COUNT_ARG,
+            keyword_option(
+                "BY",
+                "total",
+                ArgumentKind::OneOf(&[
+                    keyword_arg("waited", "WAITED"),
+                    keyword_arg("held", "HELD"),
+                    keyword_arg("grants", "GRANTS"),
+                    keyword_arg("overruns", "OVERRUNS"),
+                ]),
+            ),
+        ],
         ..SLOW_READ_SPEC
     },
     LockSpec {

@@ -182,7 +182,7 @@ fn open_and_lock_file(path: &Path) -> io::Result<Flock<File>> {
     })
 }
 
-fn archive_path(path: &Path, number: usize) -> PathBuf {
+pub(super) fn archive_path(path: &Path, number: usize) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{number}"));
     name.into()

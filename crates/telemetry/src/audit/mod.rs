@@ -3,8 +3,10 @@
 
 mod chain;
 mod file;
+mod search;
 mod verify;
 
+pub use search::AuditSearch;
 pub use verify::{AuditChainStatus, verify_audit_chain};
 
 use std::collections::VecDeque;
@@ -43,6 +45,7 @@ pub fn check_writable(path: &Path) -> Result<(), AuditError> {
 
 /// The queue of records for the writer thread, shared by all workers.
 pub struct AuditLog {
+    path: PathBuf,
     queue: Mutex<AuditQueue>,
     writer_wakeup: Condvar,
     last_write_failed: AtomicBool,
@@ -75,6 +78,7 @@ impl AuditWriter {
             file => Some(file.map_err(failed)?),
         };
         let audit_log = Arc::new(AuditLog {
+            path: path.to_owned(),
             queue: Mutex::default(),
             writer_wakeup: Condvar::new(),
             last_write_failed: AtomicBool::new(false),
@@ -106,6 +110,10 @@ impl Drop for AuditWriter {
 }
 
 impl AuditLog {
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Queues a JSON object for writing. Never waits for the disk.
     pub fn append(&self, object: String) {
         let mut queue = self.queue.lock();

@@ -1,6 +1,7 @@
 //! Formats lock events and system events as JSON objects.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use lockgate_core::client::ClientLabel;
 use serde::ser::{Serialize, Serializer};
 use serde_json::{Value, json};
 
@@ -21,6 +22,11 @@ impl Serialize for TextOrBase64<'_> {
 /// Converts bytes to a JSON string if they are UTF-8, otherwise to `{"base64": …}`.
 pub fn bytes_to_json(bytes: &[u8]) -> Value {
     json!(TextOrBase64(bytes))
+}
+
+/// The inverse of [`bytes_to_json`].
+pub fn bytes_from_json(value: &Value) -> Option<Vec<u8>> {
+    value.as_str().map(Vec::from).or_else(|| BASE64_STANDARD.decode(value["base64"].as_str()?).ok())
 }
 
 /// Formats an event on `node` as one line of JSON; `None` if its kind is not published.
@@ -85,7 +91,17 @@ fn lock_event_object(event: &LockEvent<'_>, event_name: &str, node: &str) -> Obj
     }
     object.field("fence", &fence.map(|fence| fence.0)).text("node", node.as_bytes()).field("at_ms", at_ms);
     write_event_kind_fields(kind, &mut object);
+    if let (LockEventKind::Overrun { .. }, Some(client)) = (kind, event.client) {
+        write_client(["client_addr", "client_name"], &client.label, &mut object);
+    }
     object
+}
+
+/// Writes a client's address and name under these `names`.
+fn write_client(names: [&'static str; 2], client: &ClientLabel, object: &mut ObjectWriter) {
+    for (name, value) in names.into_iter().zip(client.fields()) {
+        object.field(name, &value.map(TextOrBase64));
+    }
 }
 
 /// Writes the fields that are specific to this kind of event.
@@ -111,6 +127,16 @@ fn write_event_kind_fields(kind: &LockEventKind<'_>, object: &mut ObjectWriter) 
         | LockEventKind::Requested { .. }
         | LockEventKind::HandedOver { .. }
         | LockEventKind::ReleasedAfterExpiry => object,
+        LockEventKind::Overrun { late_ms, other } => {
+            if let Some(other) = other {
+                write_client(
+                    ["other_client_addr", "other_client_name"],
+                    &other.client,
+                    object.text("other_owner", &other.owner),
+                );
+            }
+            object.field("late_ms", late_ms)
+        }
         LockEventKind::Denied { reason } => object.field("why", reason),
         LockEventKind::Lost { reason } => object.field("reason", reason),
         LockEventKind::Deadlock { cycle, policy } => object.field("cycle", cycle).field("policy", policy),

@@ -9,7 +9,7 @@ mod outbox;
 
 pub use audit_event::AuditEvent;
 pub use hub::{ChannelKind, EventHub, OutgoingEvent, SubscriptionGuard};
-pub use json::{bytes_to_json, system_event_json};
+pub use json::{bytes_from_json, bytes_to_json, system_event_json};
 pub use outbox::WebhookBatch;
 pub(crate) use outbox::WebhookOutbox;
 
@@ -29,6 +29,13 @@ pub enum LockCallOutcome {
     /// The wait was cancelled, released, unblocked or replaced by a newer request of the same owner, or the client disconnected.
     Cancelled,
     Failed,
+}
+
+/// Who was granted a lock while its former holder was still working.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OtherHolder {
+    pub owner: Vec<u8>,
+    pub client: ClientLabel,
 }
 
 /// The kind of a lock event, with the data specific to that kind.
@@ -53,6 +60,8 @@ pub enum LockEventKind<'a> {
     Forced { held_us: Option<u64> },
     /// The holder transferred the lock to the owner `to`.
     Transferred { to: &'a [u8], held_us: Option<u64> },
+    /// The owner tried to release or extend the lock `late_ms` after its lease had ended. If `other` had the lock meanwhile, it is an overlap.
+    Overrun { late_ms: u64, other: Option<&'a OtherHolder> },
     /// The lease expired without a release.
     Expired,
     /// An automatically renewed lock (`KEEPALIVE`, `EPHEMERAL`) was lost. `reason` is `expired`, `taken` or `freed`.
@@ -89,6 +98,8 @@ impl LockEventKind<'_> {
             LockEventKind::Forced { .. } => "forced",
             LockEventKind::Transferred { .. } => "transferred",
             LockEventKind::Expired => "expired",
+            LockEventKind::Overrun { other: None, .. } => "overrun",
+            LockEventKind::Overrun { .. } => "overlap",
             LockEventKind::Lost { .. } => "lost",
             LockEventKind::Deadlock { .. } => "deadlock",
         })

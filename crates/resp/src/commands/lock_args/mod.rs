@@ -16,7 +16,8 @@
 //! LOCK.HOLDERS    key [OWNER owner]
 //! LOCK.OBSERVE    key fence [WAIT ms]
 //! LOCK.QUEUE      key [COUNT n]
-//! LOCK.HISTORY    key [COUNT n]
+//! LOCK.HISTORY    key [COUNT n] [OWNER owner] [SINCE ms] [UNTIL ms] [GLOB]
+//! LOCK.PROFILE    [COUNT n] [BY waited | held | grants | overruns]
 //! LOCK.LIST       cursor [MATCH glob] [COUNT n] [OWNER owner]
 //! LOCK.FORCE      key
 //! LOCK.FREEZE     glob reason [TTL ms]
@@ -41,7 +42,7 @@ use std::sync::Arc;
 pub use acquire::{AcquireArgs, LockConnectionBinding, LockTransferArgs};
 pub use freeze::FreezeArgs;
 pub use multi_key::AcquireAllArgs;
-pub use operator::{LockConfigArgs, LockListArgs, SlowLogArgs};
+pub use operator::{HistoryArgs, LockConfigArgs, LockListArgs, ProfileArgs, ProfileOrder, SlowLogArgs};
 
 use super::errors::wrong_arity_error;
 use super::lock_spec::find_lock_command;
@@ -128,7 +129,8 @@ pub enum LockCommand {
     Cancel { key: Arc<[u8]>, owner: OwnerId },
     Promote { key: Arc<[u8]>, owner: OwnerId, priority: PriorityLevel },
     Queue { key: Arc<[u8]>, count: Option<u64> },
-    History { key: Arc<[u8]>, count: Option<u64> },
+    History(HistoryArgs),
+    Profile(ProfileArgs),
     List(LockListArgs),
     Force { key: Arc<[u8]> },
     Freeze(FreezeArgs),
@@ -196,10 +198,8 @@ impl LockCommand {
                 let count = parse_single_option("count", &params[1..])?.map(parse_count).transpose()?;
                 LockCommand::Queue { key: key(), count }
             }
-            "lock.history" => {
-                let count = parse_single_option("count", &params[1..])?.map(parse_count).transpose()?;
-                LockCommand::History { key: key(), count }
-            }
+            "lock.history" => LockCommand::History(HistoryArgs::parse(params)?),
+            "lock.profile" => LockCommand::Profile(ProfileArgs::parse(params)?),
             "lock.list" => LockCommand::List(LockListArgs::parse(params)?),
             "lock.force" => LockCommand::Force { key: key() },
             "lock.freeze" => LockCommand::Freeze(FreezeArgs::parse(params)?),
@@ -303,11 +303,12 @@ impl LockCommand {
             | LockCommand::Cancel { key, .. }
             | LockCommand::Promote { key, .. }
             | LockCommand::Queue { key, .. }
-            | LockCommand::History { key, .. }
+            | LockCommand::History(HistoryArgs { key, .. })
             | LockCommand::Force { key } => slice::from_ref(key),
             LockCommand::AcquireAll(args) => &args.keys,
             LockCommand::ReleaseAll { keys, .. } => keys,
             LockCommand::List(_)
+            | LockCommand::Profile(_)
             | LockCommand::Freeze(_)
             | LockCommand::Thaw { .. }
             | LockCommand::Freezes
@@ -365,6 +366,7 @@ impl LockCommand {
             | LockCommand::Nodes
             | LockCommand::Health
             | LockCommand::Cleanup
+            | LockCommand::Profile(_)
             | LockCommand::Graph
             | LockCommand::Deadlocks { .. } => [None, None],
         }

@@ -1,4 +1,4 @@
-//! Parses the arguments of the operator commands `LOCK.LIST`, `LOCK.SLOWLOG` and `LOCK.CONFIG`.
+//! Parses the arguments of the operator commands `LOCK.LIST`, `LOCK.HISTORY`, `LOCK.PROFILE`, `LOCK.SLOWLOG` and `LOCK.CONFIG`.
 
 use std::sync::Arc;
 
@@ -35,6 +35,82 @@ impl LockListArgs {
             }
         }
         Ok(LockListArgs { cursor, pattern, count, owner })
+    }
+}
+
+/// The arguments of `LOCK.HISTORY`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HistoryArgs {
+    pub key: Arc<[u8]>,
+    /// `key` is a pattern.
+    pub is_glob: bool,
+    pub count: Option<u64>,
+    pub owner: Option<Arc<[u8]>>,
+    /// Unix times, both included.
+    pub since_ms: Option<u64>,
+    pub until_ms: Option<u64>,
+}
+
+impl HistoryArgs {
+    /// Parses `key [COUNT n] [OWNER owner] [SINCE ms] [UNTIL ms] [GLOB]`.
+    pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
+        let parse_time =
+            |text| parse_unsigned(text).ok_or_else(|| "ERR SINCE and UNTIL take a Unix time in ms".to_owned());
+        let (mut count, mut owner, mut since_ms, mut until_ms, mut glob) = (None, None, None, None, None);
+        let mut remaining = args[1..].iter();
+        while let Some(keyword) = remaining.next() {
+            let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(keyword));
+            match keyword.to_ascii_lowercase().as_slice() {
+                b"count" => set_option_once(&mut count, keyword, parse_count(value()?))?,
+                b"owner" => set_option_once(&mut owner, keyword, Ok(value()?.into()))?,
+                b"since" => set_option_once(&mut since_ms, keyword, parse_time(value()?))?,
+                b"until" => set_option_once(&mut until_ms, keyword, parse_time(value()?))?,
+                b"glob" => set_option_once(&mut glob, keyword, Ok(()))?,
+                _ => return Err(syntax_error(keyword)),
+            }
+        }
+        Ok(HistoryArgs { key: args[0].into(), is_glob: glob.is_some(), count, owner, since_ms, until_ms })
+    }
+}
+
+/// The total by which `LOCK.PROFILE` sorts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ProfileOrder {
+    #[default]
+    Waited,
+    Held,
+    Grants,
+    Overruns,
+}
+
+/// The arguments of `LOCK.PROFILE`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ProfileArgs {
+    pub count: Option<u64>,
+    pub order: ProfileOrder,
+}
+
+impl ProfileArgs {
+    /// Parses `[COUNT n] [BY total]`.
+    pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
+        let parse_order = |name: &[u8]| match name.to_ascii_lowercase().as_slice() {
+            b"waited" => Ok(ProfileOrder::Waited),
+            b"held" => Ok(ProfileOrder::Held),
+            b"grants" => Ok(ProfileOrder::Grants),
+            b"overruns" => Ok(ProfileOrder::Overruns),
+            _ => Err("ERR BY takes waited, held, grants or overruns".to_owned()),
+        };
+        let (mut count, mut order) = (None, None);
+        let mut remaining = args.iter();
+        while let Some(keyword) = remaining.next() {
+            let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(keyword));
+            match keyword.to_ascii_lowercase().as_slice() {
+                b"count" => set_option_once(&mut count, keyword, parse_count(value()?))?,
+                b"by" => set_option_once(&mut order, keyword, parse_order(value()?))?,
+                _ => return Err(syntax_error(keyword)),
+            }
+        }
+        Ok(ProfileArgs { count, order: order.unwrap_or_default() })
     }
 }
 

@@ -1,0 +1,82 @@
+use super::pattern::{pattern_of, shape_of};
+use super::*;
+use crate::domain::LockKey;
+
+fn grant(kinds: &mut Kinds, name: &str) {
+    let key = LockKey::new(0, name.as_bytes());
+    kinds.of_key(&key, &|_| None).record_grant(&key);
+}
+
+fn grants_by_pattern(kinds: &Kinds) -> Vec<(String, u64)> {
+    let kinds = merge_kinds(kinds.totals(0, &|_| None)).into_iter();
+    kinds.map(|kind| (String::from_utf8(kind.pattern).unwrap(), kind.counts.grants)).collect()
+}
+
+/// Letters that stand for `number`, as a user's name would.
+fn word(number: u64) -> String {
+    number.to_string().bytes().map(|digit| char::from(digit - b'0' + b'k')).collect()
+}
+
+#[test]
+fn a_pattern_has_no_id_and_no_address_and_a_label_no_name() {
+    for (name, pattern, label) in [
+        ("orders:17", "orders:*", "orders:*"),
+        ("user:ann@example.com:sync", "user:*:sync", "user:*:sync"),
+        ("mail/ann.b7@example.com", "mail/*", "mail/*"),
+        ("ann@example.com", "*", "*"),
+        ("@mutex:6f1c0d6e-1111-4222-8333-94f5d0a1b2c3", "@mutex:*", "*"),
+        ("user:ann", "user:ann", "user:*"),
+        ("deploy", "deploy", "deploy"),
+        ("job:\"x\n:7", "job:\"x\n:*", "job:*"),
+    ] {
+        assert_eq!(pattern_of(name.as_bytes()), pattern.as_bytes(), "{name}");
+        assert_eq!(to_metric_label(pattern.as_bytes()), label, "{name}");
+    }
+}
+
+#[test]
+fn names_have_the_same_shape_only_if_they_have_the_same_pattern() {
+    let names = [
+        "job:1", "job:22", "job:9f3a", "job:face", "job:feed", "job1", "job22", "job", "jo1b", "job:1:", "job:x1",
+        "job:",
+    ];
+    for (one, other) in names.iter().flat_map(|one| names.map(|other| (one.as_bytes(), other.as_bytes()))) {
+        assert_eq!(shape_of(0, one) == shape_of(0, other), pattern_of(one) == pattern_of(other), "{one:?} {other:?}");
+    }
+}
+
+#[test]
+fn names_in_place_of_ids_leave_room_for_other_kinds() {
+    let mut kinds = Kinds::default();
+    (0..10_000).for_each(|number| grant(&mut kinds, &format!("user:{}", word(number))));
+    grant(&mut kinds, "orders:1");
+    let found = grants_by_pattern(&kinds);
+    assert_eq!((found.len(), &found[..2]), (18, &[("orders:*".into(), 1), ("user:*".into(), 9984)][..]));
+    (0..10_000).for_each(|number| grant(&mut kinds, &word(number)));
+    let found = grants_by_pattern(&kinds);
+    assert_eq!((found.len(), found.iter().map(|(_, grants)| grants).sum()), (201, 20_001));
+}
+
+#[test]
+fn the_ten_busiest_of_a_million_keys_are_ranked_in_order() {
+    let mut kinds = Kinds::default();
+    for number in 0..1_000_000u64 {
+        grant(&mut kinds, &format!("job:{}", number + 100));
+        for rank in (1..=20).filter(|rank| number % (40 * rank) == *rank) {
+            grant(&mut kinds, &format!("job:{rank}"));
+        }
+    }
+    let [kind] = &kinds.totals(0, &|_| None)[..] else { panic!("the names are of one kind") };
+    let hottest: Vec<_> = kind.keys[..HOTTEST_MAX].iter().map(|(name, _)| String::from_utf8_lossy(name)).collect();
+    assert_eq!(hottest, Vec::from_iter((1..=10).map(|rank| format!("job:{rank}"))));
+}
+
+#[test]
+fn a_percentile_is_at_most_an_eighth_too_high_and_counts_missing_durations_as_zero() {
+    for ms in [0, 1, 7, 15, 16, 17, 100, 999, 30_000, 7_200_000] {
+        let mut durations = Durations::default();
+        durations.record(ms);
+        assert!((ms..=ms + ms / 8).contains(&durations.p99_ms(99)), "{ms}");
+        assert_eq!(durations.p99_ms(100), 0);
+    }
+}
