@@ -1,6 +1,7 @@
 //! Loading the configuration from a file, the environment and flags, and the errors for invalid settings.
 
 mod failover;
+mod rules;
 mod spellings;
 
 use std::collections::HashMap;
@@ -512,8 +513,6 @@ fn the_examples_load_and_the_documentation_knows_every_key() {
         }
     }
     assert!(examples >= 4, "{examples} examples");
-    let defaults = read(repository().join("configs/lockgate.toml"));
-    assert_eq!(defaults, config::dump_defaults(), "write configs/lockgate.toml anew: lockgate config dump --defaults");
     let documentation = read(repository().join("docs/reference/configuration.md"));
     let names = KEYS.iter().map(|key| key.name).chain(LOCK_RULE_SETTINGS.iter().map(|key| key.name));
     for name in names {

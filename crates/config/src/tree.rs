@@ -1,5 +1,6 @@
 //! Untyped configuration values from the file, the environment and the flags, each with its source location.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
@@ -117,20 +118,21 @@ pub fn parse_toml_file(
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Vec<TomlTableEntry>, Vec<ConfigProblem>> {
     let path: Arc<Path> = path.into();
+    let positions = TextPositions::new(text);
     let origin_at = |offset| {
-        let (line, column) = line_and_column(text, offset);
+        let (line, column) = positions.line_and_column(offset);
         SettingOrigin::File { path: path.clone(), line, column }
     };
     let mut builder = TomlConverter { origin_at_offset: &origin_at, variable, problems: Vec::new() };
     let (table, errors) = DeTable::parse_recoverable(text);
-    let mut reported_lines = Vec::new();
+    let lines: Vec<&str> = text.lines().collect();
+    let mut reported_lines = HashSet::new();
     for error in &errors {
         let offset = error.span().map_or(0, |span| span.start);
-        let (line, _) = line_and_column(text, offset);
+        let (line, _) = positions.line_and_column(offset);
         // Only the first error on each line is reported, because the others usually follow from it.
-        if !reported_lines.contains(&line) {
-            reported_lines.push(line);
-            let message = explain_syntax_error(error.message(), text.lines().nth(line - 1).unwrap_or_default());
+        if reported_lines.insert(line) {
+            let message = explain_syntax_error(error.message(), lines.get(line - 1).unwrap_or(&""));
             builder.problems.push(ConfigProblem { origin: origin_at(offset), key: None, message });
         }
     }
@@ -217,9 +219,38 @@ fn expand_env_vars(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Res
     Ok(out)
 }
 
-fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
-    let before = text.get(..offset).unwrap_or(text);
-    (before.matches('\n').count() + 1, before.chars().rev().take_while(|c| *c != '\n').count() + 1)
+/// Finds the line and column of an offset without reading the text from its start, because a file can have many thousand values.
+struct TextPositions<'a> {
+    text: &'a [u8],
+    /// The line and column at each multiple of `BLOCK_BYTES`.
+    block_starts: Vec<(usize, usize)>,
+}
+
+impl<'a> TextPositions<'a> {
+    const BLOCK_BYTES: usize = 64;
+
+    fn new(text: &'a str) -> Self {
+        let mut block_starts = vec![(1, 1)];
+        for (index, block) in text.as_bytes().chunks_exact(Self::BLOCK_BYTES).enumerate() {
+            block_starts.push(Self::advance(block_starts[index], block));
+        }
+        TextPositions { text: text.as_bytes(), block_starts }
+    }
+
+    fn line_and_column(&self, offset: usize) -> (usize, usize) {
+        let offset = offset.min(self.text.len());
+        let block = offset / Self::BLOCK_BYTES;
+        Self::advance(self.block_starts[block], &self.text[block * Self::BLOCK_BYTES..offset])
+    }
+
+    fn advance(start: (usize, usize), bytes: &[u8]) -> (usize, usize) {
+        bytes.iter().fold(start, |(line, column), byte| match byte {
+            b'\n' => (line + 1, 1),
+            // These bytes continue a character in UTF-8.
+            0x80..=0xbf => (line, column),
+            _ => (line, column + 1),
+        })
+    }
 }
 
 fn first_line(message: &str) -> &str {

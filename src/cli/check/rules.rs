@@ -24,12 +24,12 @@ pub(super) fn try_only_library(key: &[u8]) -> Option<&'static str> {
 /// The findings that follow from the rules alone.
 pub(super) fn check_rules(rules: &[RuleConfig]) -> Vec<CheckFinding> {
     const TOPIC: &str = "rules";
+    let library_rules = TRY_ONLY_LIBRARIES.map(|(prefix, library)| (find_rule(rules, prefix.as_bytes()), library));
     let check_wait = |rule: &RuleConfig| {
         let advice = "replace wait with fair = true, which keeps the order and answers a first attempt at once: under a wait, \
                       try-locks block, and duplicate filters can let a duplicate through";
-        let applies = |prefix: &str| find_rule(rules, prefix.as_bytes()).is_some_and(|found| std::ptr::eq(found, rule));
-        let libraries: Vec<&str> =
-            TRY_ONLY_LIBRARIES.iter().filter(|(prefix, _)| applies(prefix)).map(|(_, library)| *library).collect();
+        let applying = library_rules.iter().filter(|(found, _)| found.is_some_and(|found| std::ptr::eq(found, rule)));
+        let libraries: Vec<&str> = applying.map(|(_, library)| *library).collect();
         let message = format!("'{}' has a wait", rule.pattern);
         match libraries.is_empty() {
             true => finding(Severity::Note, TOPIC, &message, advice),

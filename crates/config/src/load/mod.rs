@@ -2,6 +2,8 @@
 
 mod diagnostics;
 pub(crate) mod reader;
+mod rule_index;
+mod rules;
 pub(crate) mod sources;
 pub(crate) mod validate;
 mod warnings;

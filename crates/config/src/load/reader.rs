@@ -4,9 +4,9 @@ use crate::owner_pointer::is_json_pointer;
 use std::path::Path;
 
 use super::diagnostics::Diagnostics;
+use super::rules::{check_fair_rule, complete_rules};
 use super::sources::{CONFIG_FILE_ENV_VAR, CONNECT_URL_ENV_VAR, ConfigSources};
 use super::validate::duration_order_error;
-use super::warnings::shadows_later_rule;
 use crate::files::read_toml;
 use crate::settings::TABLE_VALUED_SETTINGS;
 use crate::tree::{
@@ -43,7 +43,7 @@ pub(super) fn read_all_sources(file: Option<&Path>, sources: &ConfigSources) -> 
             reader.apply_text_value(flag.trim_start_matches('-'), SettingOrigin::Flag(flag), value);
         }
     }
-    flags.fair.iter().for_each(|pattern| reader.add_fair_rule(pattern));
+    complete_rules(&mut reader.config, &flags.fair, &mut reader.diagnostics);
     reader.check_rule_kinds();
     (reader.config, reader.diagnostics)
 }
@@ -53,6 +53,9 @@ pub(crate) fn set_list_setting(config: &mut Config, name: &str, text: &str) -> R
     let mut reader = ConfigReader { config: config.clone(), ..ConfigReader::default() };
     let node = parse_inline_toml(text, &SettingOrigin::Default).map_err(|message| format!("{name}: {message}"))?;
     reader.apply_setting(name, &node.origin, &node);
+    if reader.diagnostics.origins.contains_key("lock_keys") {
+        complete_rules(&mut reader.config, &[], &mut reader.diagnostics);
+    }
     reader.check_rule_kinds();
     if let Some(problem) = reader.diagnostics.problems.first() {
         return Err(problem.to_string());
@@ -247,45 +250,13 @@ impl ConfigReader {
         {
             self.diagnostics.add_error_at(&node.origin, "lock_keys.default_ttl", message);
         }
-        self.check_fair_rule(&rule, &node.origin);
+        check_fair_rule(&rule, &node.origin, &mut self.diagnostics);
         // Reports a missing `match` only if the rule has no other error, which may already be about a misspelt or invalid `match`.
         if rule.pattern.is_empty() && self.diagnostics.problems.len() == problems_before {
             let message = "is missing or empty; give a key pattern, such as match = \"orders:*\"";
             self.diagnostics.add_error_at(&node.origin, "lock_keys.match", message);
         }
         Some(rule)
-    }
-
-    /// Applies `--fair`. Configured rules go before the flag's rule, and the default rules after it.
-    fn add_fair_rule(&mut self, pattern: &str) {
-        let (origin, rules) = (SettingOrigin::Flag("--fair"), &mut self.config.lock_keys);
-        if pattern.is_empty() {
-            return self.diagnostics.add_error_at(
-                &origin,
-                "lock_keys.match",
-                "is empty; give a key pattern, such as '*'",
-            );
-        }
-        let (own, defaults) = rules.split_at_mut(self.diagnostics.lock_rule_origins.len());
-        if let Some(rule) = own.iter_mut().find(|rule| rule.pattern == pattern && rule.users.is_empty()) {
-            rule.fair = true;
-            let rule = rule.clone();
-            return self.check_fair_rule(&rule, &origin);
-        }
-        let rule = RuleConfig { fair: true, ..RuleConfig::for_pattern(pattern) };
-        let reachable = defaults.iter().filter(|default| !shadows_later_rule(&rule, default));
-        *rules = own.iter().chain([&rule]).chain(reachable).cloned().collect();
-        self.diagnostics.lock_rule_origins.push(origin.clone());
-        self.diagnostics.origins.entry("lock_keys").or_insert(origin);
-    }
-
-    fn check_fair_rule(&mut self, rule: &RuleConfig, origin: &SettingOrigin) {
-        let excluded =
-            [("wait", rule.wait.is_some()), ("poll_ticket", rule.poll_ticket.is_some()), ("barge", rule.barge)];
-        if let Some((key, _)) = excluded.into_iter().find(|(_, is_set)| *is_set && rule.fair) {
-            let message = format!("the rule for '{}' has both fair and {key}; remove one of them", rule.pattern);
-            self.diagnostics.add_error_at(origin, "lock_keys.fair", message);
-        }
     }
 
     /// Runs after all sources, because `--fair` can make a rule fair and `--upstream` can name a quorum.

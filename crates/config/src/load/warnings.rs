@@ -2,6 +2,7 @@
 //! effect. None prevents startup.
 
 use super::diagnostics::Diagnostics;
+use super::rules::{find_bypassed_fair_rules, find_hiding_rules};
 use crate::url::Upstream;
 use crate::{Config, ConfigProblem, DeadlockModeConfig, KEYS, Mode, ReloadPolicy, RuleConfig, SettingOrigin, units};
 
@@ -118,21 +119,35 @@ fn ineffective_settings(config: &Config) -> impl Iterator<Item = (&'static str, 
 
 /// Warns about `lock_keys` rules that are unreachable or have ineffective settings. `rule_origins` has each rule's location.
 fn warn_about_lock_rules(config: &Config, rule_origins: &[SettingOrigin], warnings: &mut Vec<String>) {
+    let hiding_rules = find_hiding_rules(&config.lock_keys);
+    let bypassed_fair_rules = find_bypassed_fair_rules(&config.lock_keys);
+    let label = |index: usize| match rule_origins.get(index) {
+        Some(SettingOrigin::File { line, .. }) => format!("the rule in line {line}"),
+        Some(SettingOrigin::Flag(flag)) => format!("the rule of {flag}"),
+        _ => format!("rule {}", index + 1),
+    };
     for (index, rule) in config.lock_keys.iter().enumerate() {
         let mut warn = |key: &str, message: String| {
             warnings
                 .push(ConfigProblem::new(rule_origins.get(index), &format!("lock_keys.{key}"), message).to_string());
         };
-        if let Some(earlier) = config.lock_keys[..index].iter().position(|earlier| shadows_later_rule(earlier, rule)) {
-            let label = match rule_origins.get(earlier) {
-                Some(SettingOrigin::File { line, .. }) => format!("the rule in line {line}"),
-                _ => format!("rule {}", earlier + 1),
-            };
+        if let Some(earlier) = hiding_rules[index] {
             let cause = match &config.lock_keys[earlier].pattern {
                 same if *same == rule.pattern => "matches the same keys first; keep one of them".to_owned(),
                 wider => format!("('{wider}') matches all its keys first; put this one before it"),
             };
-            warn("match", format!("'{}' is unreachable: {label} {cause}", rule.pattern));
+            warn("match", format!("'{}' is unreachable: {} {cause}", rule.pattern, label(earlier)));
+        } else if let Some(later) = bypassed_fair_rules[index]
+            // With the same pattern, that rule is reported as unreachable.
+            && config.lock_keys[later].pattern != rule.pattern
+        {
+            let message = format!(
+                "'{}' is not served in order, because it hides its keys from {} ('{}'); add fair = true to it",
+                rule.pattern,
+                label(later),
+                config.lock_keys[later].pattern
+            );
+            warn("match", message);
         }
         if let Some(wait) = rule.wait.filter(|wait| *wait > config.max_wait) {
             let (wait, max_wait) = (units::format_duration(wait), units::format_duration(config.max_wait));
@@ -161,111 +176,5 @@ fn ineffective_rule_setting(rule: &RuleConfig) -> Option<(&'static str, &'static
         None if rule.wait_while_holding => Some(("wait_while_holding", needs_wait)),
         None if !rule.yields => Some(("yield", needs_wait)),
         _ => None,
-    }
-}
-
-/// Whether `later` has no effect, because `earlier` matches all of its keys and users first. Behind a rule that detects, a rule without
-/// further settings still declares its keys.
-pub(super) fn shadows_later_rule(earlier: &RuleConfig, later: &RuleConfig) -> bool {
-    let bare = RuleConfig { fair: later.fair, detect: later.detect, ..RuleConfig::for_pattern(&later.pattern) };
-    if earlier.detects() && !later.detects() && *later == bare {
-        return false;
-    }
-    let has_all_users = earlier.users.is_empty()
-        || (!later.users.is_empty() && later.users.iter().all(|user| earlier.users.contains(user)));
-    has_all_users
-        && is_glob_superset(&tokenize_glob(earlier.pattern.as_bytes()), &tokenize_glob(later.pattern.as_bytes()))
-}
-
-/// One element of a glob pattern.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum GlobToken<'a> {
-    /// `*`: any sequence of bytes.
-    Star,
-    /// `?`: any single byte.
-    AnyByte,
-    Byte(u8),
-    /// `[…]`: a character class, unparsed.
-    Class(&'a [u8]),
-}
-
-fn tokenize_glob(glob: &[u8]) -> Vec<GlobToken<'_>> {
-    let (mut tokens, mut rest) = (Vec::new(), glob);
-    while let Some((first, tail)) = rest.split_first() {
-        let (token, after) = match (first, tail) {
-            (b'*', _) => (GlobToken::Star, tail),
-            (b'?', _) => (GlobToken::AnyByte, tail),
-            (b'\\', [escaped, after @ ..]) => (GlobToken::Byte(*escaped), after),
-            (b'[', _) => {
-                let end = tail.iter().position(|byte| *byte == b']').map_or(tail.len(), |at| at + 1);
-                (GlobToken::Class(&tail[..end]), &tail[end..])
-            }
-            (byte, _) => (GlobToken::Byte(*byte), tail),
-        };
-        if token != GlobToken::Star || tokens.last() != Some(&GlobToken::Star) {
-            tokens.push(token);
-        }
-        rest = after;
-    }
-    tokens
-}
-
-/// Whether `outer` matches everything that `inner` matches. Conservative: returns `false` in cases that are hard to decide.
-fn is_glob_superset(outer: &[GlobToken<'_>], inner: &[GlobToken<'_>]) -> bool {
-    // `reached[i]`: the part of `outer` read so far covers the first i tokens of `inner`.
-    let mut reached = vec![false; inner.len() + 1];
-    reached[0] = true;
-    for token in outer {
-        let before = reached.clone();
-        reached[0] = *token == GlobToken::Star && before[0];
-        for (at, other) in inner.iter().enumerate() {
-            reached[at + 1] = match token {
-                GlobToken::Star => before[at + 1] || reached[at],
-                GlobToken::AnyByte => before[at] && *other != GlobToken::Star,
-                _ => before[at] && token == other,
-            };
-        }
-    }
-    reached[inner.len()]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use lockgate_resp::commands::glob;
-    use proptest::prelude::*;
-
-    fn covers_all(outer: &str, inner: &str) -> bool {
-        is_glob_superset(&tokenize_glob(outer.as_bytes()), &tokenize_glob(inner.as_bytes()))
-    }
-
-    #[test]
-    fn a_wider_glob_covers_a_narrower_one() {
-        for (outer, inner) in
-            [("*", "lock:*"), ("lock:*", "lock:orders:*"), ("a*c", "ab*bc"), ("a?c", "abc"), ("[ab]", "[ab]"), ("", "")]
-        {
-            assert!(covers_all(outer, inner), "{outer} {inner}");
-        }
-        for (outer, inner) in
-            [("lock:*", "*"), ("lock:*", "*:lock"), ("a?c", "a*c"), ("a", "b"), ("a*", ""), ("?", "*")]
-        {
-            assert!(!covers_all(outer, inner), "{outer} {inner}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn a_covering_glob_matches_everything_that_the_covered_one_does(
-            outer in "[ab*?]{0,5}",
-            inner in "[ab*?]{0,5}",
-            names in proptest::collection::vec("[abc]{0,6}", 40),
-        ) {
-            if covers_all(&outer, &inner) {
-                for name in names {
-                    let matches = |glob: &str| glob::matches(glob.as_bytes(), name.as_bytes());
-                    prop_assert!(!matches(&inner) || matches(&outer), "{outer} {inner} {name}");
-                }
-            }
-        }
     }
 }

@@ -1,0 +1,125 @@
+//! Completes the `lock_keys` rules with those of `--fair` and the default rules, and finds the rules that others hide.
+
+use std::collections::HashMap;
+
+use super::diagnostics::Diagnostics;
+use super::rule_index::RuleIndex;
+use crate::url::Upstream;
+use crate::{Config, RuleConfig, SettingOrigin};
+
+const FAIR_FLAG: SettingOrigin = SettingOrigin::Flag("--fair");
+
+/// Turns the configured rules into those in effect: they come first, then the rules of `--fair`. If all of those are what `--fair` makes,
+/// the default rules follow, so that the flag and the same rule in a file mean the same.
+pub(super) fn complete_rules(config: &mut Config, fair_patterns: &[String], diagnostics: &mut Diagnostics) {
+    let defaults = Config::default().lock_keys;
+    let is_configured = diagnostics.origins.contains_key("lock_keys");
+    let rules = &mut config.lock_keys;
+    // `config dump --defaults` writes the default rules out, and so did the installed file of earlier versions.
+    let added_to_defaults = rules.strip_prefix(&defaults[..]).filter(|added| added.iter().all(is_like_flag));
+    let may_add_defaults = match added_to_defaults {
+        Some([]) if fair_patterns.is_empty() => return,
+        Some(_) => {
+            rules.drain(..defaults.len());
+            if is_configured {
+                diagnostics.lock_rule_origins.drain(..defaults.len());
+            }
+            true
+        }
+        // A quorum stores a lock on all masters and data on one, so a key there must not become a lock by an upgrade.
+        None => !rules.is_empty() && !matches!(config.upstream, Upstream::Quorum(_)),
+    };
+    let has_no_rules = rules.is_empty();
+    add_flag_rules(rules, fair_patterns, diagnostics);
+    if !rules.iter().all(is_like_flag) {
+        return;
+    }
+    if may_add_defaults {
+        add_reachable_rules(rules, defaults);
+    } else if has_no_rules {
+        // After `lock_keys = []`, `config dump` has to show rules that mean the same in a file.
+        rules.iter_mut().for_each(|rule| rule.detect = Some(rule.detects()));
+    }
+}
+
+fn flag_rule(pattern: &str) -> RuleConfig {
+    RuleConfig { fair: true, ..RuleConfig::for_pattern(pattern) }
+}
+
+fn is_like_flag(rule: &RuleConfig) -> bool {
+    *rule == flag_rule(&rule.pattern)
+}
+
+/// Adds a fair rule for each pattern, or makes the rule fair that has this pattern for all users.
+fn add_flag_rules(rules: &mut Vec<RuleConfig>, patterns: &[String], diagnostics: &mut Diagnostics) {
+    let for_all_users = rules.iter().enumerate().rev().filter(|(_, rule)| rule.users.is_empty());
+    let mut positions: HashMap<String, usize> = for_all_users.map(|(at, rule)| (rule.pattern.clone(), at)).collect();
+    for pattern in patterns {
+        if pattern.is_empty() {
+            diagnostics.add_error_at(&FAIR_FLAG, "lock_keys.match", "is empty; give a key pattern, such as '*'");
+        } else if let Some(&position) = positions.get(pattern) {
+            rules[position].fair = true;
+            check_fair_rule(&rules[position], &FAIR_FLAG, diagnostics);
+        } else {
+            positions.insert(pattern.clone(), rules.len());
+            rules.push(flag_rule(pattern));
+            diagnostics.lock_rule_origins.push(FAIR_FLAG);
+            diagnostics.origins.entry("lock_keys").or_insert(FAIR_FLAG);
+        }
+    }
+}
+
+fn add_reachable_rules(rules: &mut Vec<RuleConfig>, added: Vec<RuleConfig>) {
+    let own_count = rules.len();
+    rules.extend(added);
+    let mut hiding_rules = find_hiding_rules(rules).into_iter().enumerate();
+    rules.retain(|_| hiding_rules.next().is_some_and(|(position, hiding)| position < own_count || hiding.is_none()));
+}
+
+pub(super) fn check_fair_rule(rule: &RuleConfig, origin: &SettingOrigin, diagnostics: &mut Diagnostics) {
+    let excluded = [("wait", rule.wait.is_some()), ("poll_ticket", rule.poll_ticket.is_some()), ("barge", rule.barge)];
+    if let Some((key, _)) = excluded.into_iter().find(|(_, is_set)| *is_set && rule.fair) {
+        let message = format!("the rule for '{}' has both fair and {key}; remove one of them", rule.pattern);
+        diagnostics.add_error_at(origin, "lock_keys.fair", message);
+    }
+}
+
+/// For each rule, the position of an earlier one that leaves it without effect, because it matches all of its keys and users first.
+pub(super) fn find_hiding_rules(rules: &[RuleConfig]) -> Vec<Option<usize>> {
+    let mut declaring = RuleIndex::new(rules);
+    let mut detecting = RuleIndex::new(rules);
+    let mut hiding_rules = Vec::new();
+    for (position, rule) in rules.iter().enumerate() {
+        let detects_first = detecting.find_covering(rule).filter(|_| !works_behind_detection(rule));
+        hiding_rules.push(declaring.find_covering(rule).into_iter().chain(detects_first).min());
+        if rule.detects() { &mut detecting } else { &mut declaring }.insert(position);
+    }
+    hiding_rules
+}
+
+/// Behind a rule that detects, a rule still declares its keys, and its `reclaim`, `set_acquires` and `owner` apply.
+fn works_behind_detection(rule: &RuleConfig) -> bool {
+    let effective = RuleConfig {
+        fair: rule.fair,
+        detect: rule.detect,
+        reclaim: rule.reclaim,
+        set_acquires: rule.set_acquires,
+        owner: rule.owner.clone(),
+        ..RuleConfig::for_pattern(&rule.pattern)
+    };
+    !rule.detects() && *rule == effective
+}
+
+/// For each rule that has nothing but a pattern, the position of a later fair rule that would otherwise order its keys.
+pub(super) fn find_bypassed_fair_rules(rules: &[RuleConfig]) -> Vec<Option<usize>> {
+    let mut later_fair = RuleIndex::new(rules);
+    let mut bypassed = vec![None; rules.len()];
+    for (position, rule) in rules.iter().enumerate().rev() {
+        if rule.fair {
+            later_fair.insert(position);
+        } else if *rule == RuleConfig::for_pattern(&rule.pattern) {
+            bypassed[position] = later_fair.find_covering(rule);
+        }
+    }
+    bypassed
+}
