@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use lockgate_config::Mode;
+use lockgate_core::domain::FastSet;
 use lockgate_core::profile::Counts;
 use lockgate_health::UnprotectedLocks;
 use lockgate_store::Store;
@@ -20,7 +21,7 @@ use crate::holds::Holds;
 use crate::keepalives::KeepaliveRegistry;
 use crate::local_status::LocalStatus;
 use crate::peers::{DATA_FORMAT_VERSION, Membership, Peer};
-use crate::query::LocalWaiters;
+use crate::query::{LocalWaiters, VisibleNames};
 use crate::reclaim_state::{ReclaimState, ReclaimStatus};
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::settings::LockSettings;
@@ -160,21 +161,36 @@ impl NodeReports<'_> {
         }
     }
 
-    /// Builds the `LOCK.STATS` reply.
-    pub fn stats_reply(&self) -> LockReply {
+    /// The key patterns that `LOCK.STATS` can show.
+    pub fn stats_patterns(&self) -> Vec<Vec<u8>> {
+        let rules = self.rule_names().into_iter().map(|name| name.as_bytes().to_vec());
+        rules
+            .chain(self.detection_table.list_families(usize::MAX).into_iter().map(|family| family.pattern.glob))
+            .collect()
+    }
+
+    fn rule_names(&self) -> Vec<Arc<str>> {
+        self.settings.lock_keys.read(|rules| rules.all().iter().map(|rule| rule.name.clone()).collect())
+    }
+
+    /// Builds the `LOCK.STATS` reply for `user`. One who may not read all keys sees no other user's name.
+    pub fn stats_reply(&self, visible: &VisibleNames, user: &[u8]) -> LockReply {
         let NodeReports { clock, settings, store, keepalives, holds, stats, .. } = self;
         let counts = stats.counters.sum();
         let reclaim = self.reclaim.status();
-        let families = self.detection_table.list_families(LISTED_FAMILIES_MAX);
+        let mut families =
+            self.detection_table.list_families(if visible.is_all() { LISTED_FAMILIES_MAX } else { usize::MAX });
+        families.retain(|family| visible.has_pattern(&family.pattern.glob));
+        families.truncate(LISTED_FAMILIES_MAX);
         let mut rules = sorted_grant_counts(&counts.grants_by_rule);
         // Also list rules that no call has matched, since their pattern may be wrong.
-        let all: Vec<Arc<str>> =
-            settings.lock_keys.read(|rules| rules.all().iter().map(|rule| rule.name.clone()).collect());
-        for name in &all {
-            if !rules.iter().any(|(known, _)| *known == name.as_bytes()) {
-                rules.push((name.as_bytes(), GrantCounts::default()));
-            }
-        }
+        let all = self.rule_names();
+        let mut listed: FastSet<&[u8]> = rules.iter().map(|(name, _)| *name).collect();
+        let unmatched = all.iter().map(|name| name.as_bytes()).filter(|name| listed.insert(name));
+        rules.extend(unmatched.map(|name| (name, GrantCounts::default())));
+        rules.retain(|(name, _)| visible.has_pattern(name));
+        let mut roles = sorted_grant_counts(&counts.grants_by_user);
+        roles.retain(|(name, _)| visible.is_all() || *name == user);
         let ends = |end: LockCallOutcome| integer(counts.outcomes[end as usize]);
         LockReply::Map(vec![
             ("node", bulk(store.node())),
@@ -201,8 +217,8 @@ impl NodeReports<'_> {
             ("hold_ms", latency_reply(counts.latency_summary(DurationMetric::Hold))),
             ("hand_over_ms", latency_reply(counts.latency_summary(DurationMetric::HandOver))),
             ("rules", grant_counts_reply("match", &rules)),
-            ("roles", grant_counts_reply("role", &sorted_grant_counts(&counts.grants_by_user))),
-            ("shadow", self.shadow_reply()),
+            ("roles", grant_counts_reply("role", &roles)),
+            ("shadow", self.shadow_reply(visible)),
             ("reclaimed", integer(reclaim.reclaimed)),
             ("reclaim_conflicts", integer(reclaim.conflicts)),
             ("detected_families", array(families.iter().map(|family| bulk(&family.pattern.glob)))),
@@ -211,13 +227,14 @@ impl NodeReports<'_> {
     }
 
     /// The shadow mode estimates, in total and by rule.
-    fn shadow_reply(&self) -> LockReply {
+    fn shadow_reply(&self, visible: &VisibleNames) -> LockReply {
         let (by_rule, waited) = self.shadow.estimates();
         let fields = |counts: &ShadowCounts| counts.named_counts().map(|(name, count)| (name, integer(count))).to_vec();
         let rule_reply =
             |(rule, counts): (&Arc<str>, _)| LockReply::Map([vec![("match", bulk(&**rule))], fields(counts)].concat());
         let mut totals = fields(&ShadowCounts::sum(by_rule.values()));
-        totals.extend([("polled_ms", latency_reply(waited)), ("rules", array(by_rule.iter().map(rule_reply)))]);
+        let rules = by_rule.iter().filter(|(rule, _)| visible.has_pattern(rule.as_bytes()));
+        totals.extend([("polled_ms", latency_reply(waited)), ("rules", array(rules.map(rule_reply)))]);
         LockReply::Map(totals)
     }
 

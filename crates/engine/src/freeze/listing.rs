@@ -9,7 +9,7 @@ use lockgate_upstream::call::Caller;
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::holders::{LockAccess, LockReader};
-use crate::query::WaiterCounts;
+use crate::query::{NameAccess, WaiterCounts};
 
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
 
@@ -30,6 +30,7 @@ pub struct FreezeListing<'a> {
     pub store: &'a Store,
     pub reader: &'a LockReader,
     pub waiter_counts: &'a WaiterCounts,
+    pub name_access: &'a NameAccess,
 }
 
 impl FreezeListing<'_> {
@@ -49,6 +50,11 @@ impl FreezeListing<'_> {
             listed = self.describe_queues(ctx, &queues) => listed.ok(),
             () = self.clock.sleep_ms(READ_TIMEOUT_MS, None) => None,
         };
+        let visible =
+            self.name_access.check(ctx, || active.iter().map(|freeze| freeze.pattern.to_vec()).collect()).await;
+        let is_shown = |(index, freeze): &(usize, Freeze)| {
+            visible.has_pattern(&freeze.pattern) || listed.iter().flatten().any(|(of, _)| of == index)
+        };
         let describe = |(index, freeze): (usize, Freeze)| {
             let left_ms = (freeze.until_us != Freeze::NO_END)
                 .then(|| freeze.until_us.saturating_sub(freezes.now_us()).div_ceil(1000));
@@ -67,7 +73,7 @@ impl FreezeListing<'_> {
                 ("queues", own_queues),
             ])
         };
-        Ok(array(active.into_iter().enumerate().map(describe)))
+        Ok(array(active.into_iter().enumerate().filter(is_shown).map(describe)))
     }
 
     /// The queues of all responding nodes that one of `active` covers, longest first.

@@ -7,7 +7,7 @@ use lockgate_core::profile::{Durations, HOTTEST_MAX, KindTotals, merge_kinds};
 use lockgate_resp::commands::lock_args::{ProfileArgs, ProfileOrder};
 use lockgate_upstream::call::Caller;
 
-use super::readable::check_readable;
+use super::name_access::check_readable;
 use crate::context::RequestContext;
 use crate::peers::{PeerRpc, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, take_up_to_bytes};
 use crate::reply::{CallResult, LockReply, array, bulk, integer};

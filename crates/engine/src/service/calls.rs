@@ -251,7 +251,7 @@ impl LockService {
                 Box::pin(release::release_all(&changes.releaser, ctx, keys.into_iter().map(at).collect(), owner)).await
             }
             LockCommand::SlowLog(args) => Ok(state.stats.slow_log.run_command(args)),
-            LockCommand::Stats => Ok(self.status_reports().stats_reply()),
+            LockCommand::Stats => Ok(Box::pin(self.stats_reply(ctx)).await),
             LockCommand::Nodes => Ok(self.status_reports().nodes_reply()),
             LockCommand::Health => Ok(Box::pin(node.upstream_health.health_reply()).await),
             LockCommand::Cleanup => Box::pin(node.cleanup.run_cleanup_command(&ctx.client_link)).await,
@@ -262,6 +262,12 @@ impl LockService {
 
     pub(super) fn profile_query(&self) -> ProfileQuery<'_> {
         ProfileQuery { profile: &self.state.stats.profile, rpc: &self.state.rpc }
+    }
+
+    async fn stats_reply<C: Caller>(&self, ctx: &RequestContext<C>) -> LockReply {
+        let reports = self.status_reports();
+        let visible = self.queries.name_access.check(ctx, || reports.stats_patterns()).await;
+        reports.stats_reply(&visible, &ctx.user)
     }
 
     fn holder_list(&self) -> HolderList<'_> {
@@ -289,6 +295,7 @@ impl LockService {
             store: &self.state.store,
             reader: &self.libraries.reader,
             waiter_counts: &self.queries.waiter_counts,
+            name_access: &self.queries.name_access,
         }
     }
 

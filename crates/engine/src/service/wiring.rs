@@ -30,8 +30,8 @@ use crate::peers::{
     DeadNodeCleanup, InheritedQueuePositions, Leadership, LocalNode, Membership, PeerConfigSync, PeerRpc,
 };
 use crate::query::{
-    AuditReader, HistoryCollector, HistoryQuery, LocalWaiters, LockDirectory, LockListing, LockScanner, WaiterCommands,
-    WaiterCounts,
+    AuditReader, HistoryCollector, HistoryQuery, LocalWaiters, LockDirectory, LockListing, LockScanner, NameAccess,
+    WaiterCommands, WaiterCounts,
 };
 use crate::queue_driver::{PeerNotices, QueueDriver};
 use crate::quorum::QuorumWrites;
@@ -467,6 +467,7 @@ pub(super) struct Queries {
     pub listing: Arc<LockListing>,
     pub history_query: Arc<HistoryQuery>,
     pub deadlock_history: Arc<DeadlockHistory>,
+    pub name_access: Arc<NameAccess>,
 }
 
 impl Queries {
@@ -552,6 +553,7 @@ impl Queries {
             listing,
             history_query,
             deadlock_history,
+            name_access: Arc::new(NameAccess::new(state.clock.clone())),
         }
     }
 }

@@ -26,7 +26,7 @@ use self::filter::Filter;
 use self::node_history::NodeHistory;
 pub use self::overruns::report_overruns;
 use super::listing::LockListing;
-use super::readable::check_readable;
+use super::name_access::check_readable;
 use crate::context::RequestContext;
 use crate::history::HistoryEntry;
 use crate::hold_id::HoldId;
