@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
-use super::client::outage::{UPSTREAM_DOWN_MESSAGE, is_timeout_or_disconnect};
+use super::client::outage::{UPSTREAM_DOWN_MESSAGE, is_outage_reply, is_timeout_or_disconnect};
 use super::client::{ServerTarget, lossy_text};
 use lockgate_config::Config;
 use lockgate_config::url::{Address, ClusterSeeds, Endpoint, Upstream};
@@ -85,12 +85,12 @@ fn ping_failure_message(server: &ServerTarget, error: &io::Error) -> String {
     if is_timeout_or_disconnect(error) {
         let reason = query_health_problem(server).unwrap_or_else(|| format!("PING got no reply ({text})"));
         format!("{server}: {UPSTREAM_DOWN_MESSAGE}: {reason}")
-    } else if text.trim_start_matches('-').starts_with("UNAVAILABLE") && !text.contains("shutting down") {
+    } else if is_outage_reply(&text) {
         format!("{server}: {UPSTREAM_DOWN_MESSAGE}: {text}")
     } else if text.starts_with("health is") {
         format!("{server}: Lockgate answers, but {text}")
     } else {
-        format!("{server}: {text}")
+        server.explain_error(error)
     }
 }
 

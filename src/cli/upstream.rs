@@ -21,6 +21,8 @@ use lockgate_upstream::connect::Connector;
 use lockgate_upstream::embedded;
 use lockgate_upstream::topology::sentinel;
 
+const NO_EMBEDDED_SERVER: &str = "no embedded upstream is running in this data directory; give the --upstream or --config that Lockgate is started with";
+
 /// The TLS settings for the upstream, or `None` if it does not use TLS.
 pub(super) type UpstreamTls = Option<Arc<ClientTls>>;
 
@@ -155,7 +157,7 @@ pub(super) fn resolve_master(config: &Config, tls: UpstreamTls) -> Result<Server
         Upstream::Embedded => {
             let socket = embedded::running_server_socket(config.data_dir.as_deref())
                 .map_err(|error| error.to_string())?
-                .ok_or("no embedded upstream is running in this data directory; set one with --upstream")?;
+                .ok_or(NO_EMBEDDED_SERVER)?;
             Endpoint::from_address(Address::Unix(socket))
         }
         Upstream::Sentinel(sentinels) => {

@@ -122,3 +122,115 @@ fn status_says_what_the_user_may_not_read() {
     let found: Value = serde_json::from_str(&status(&fixture.lockgate, &["--json"]).1).unwrap();
     assert!(found["freezes"].is_null() && found["errors"].as_array().unwrap().len() == 2, "{found}");
 }
+
+const NODE_SUBCOMMANDS: [&str; 9] = [
+    "status",
+    "top",
+    "ping --strict",
+    "bench --duration 10ms",
+    "locks list",
+    "locks force k",
+    "locks history k",
+    "locks freezes",
+    "exec k -- true",
+];
+
+#[track_caller]
+fn assert_subcommands_say(subcommands: &[&str], url: &str, advice: &str) {
+    for line in subcommands {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+        let output = command.args(line.split(' ')).env("LOCKGATE_CONNECT", url).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(1) && text.contains(advice), "{line} at {url}: {output:?}");
+    }
+}
+
+#[test]
+fn subcommands_say_what_to_do_about_a_password_or_an_address() {
+    let server = RedisServer::start();
+    server.wire().run("CONFIG SET requirepass pw");
+    let upstream = format!("redis://:pw@{}", server.addr());
+    assert_subcommands_say(&NODE_SUBCOMMANDS, &upstream, "this is Redis itself");
+    for config in ["", "acl.users = ['user default on >pw ~* &* +@all']"] {
+        let node = Lockgate::serve(&["--upstream", &upstream], Some(config));
+        let advice =
+            format!("needs a password (NOAUTH); give one with --connect redis://[USER]:PASSWORD@{}", node.addr());
+        assert_subcommands_say(&NODE_SUBCOMMANDS, &node.addr().to_string(), &advice);
+        // Further wrong passwords would be delayed.
+        assert_subcommands_say(
+            &["status"],
+            &format!("redis://:wrong@{}", node.addr()),
+            "refused the user or the password",
+        );
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let nowhere = format!("unix://{}/s", folder.path().display());
+    assert_subcommands_say(&["status", "top", "locks list", "exec k -- true"], &nowhere, "start Lockgate, or name");
+}
+
+#[test]
+fn in_an_outage_status_names_the_upstream_that_is_to_be_checked() {
+    let mut server = RedisServer::start();
+    server.wire().run("CONFIG SET requirepass pw");
+    let node = Lockgate::serve(&["--upstream", &format!("redis://:pw@{}", server.addr())], Some("links.hold = '10ms'"));
+    server.kill();
+    let address = server.addr().to_string();
+    for login in ["", ":pw@"] {
+        eventually("the outage is explained", || {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+            let output =
+                command.args(["status", "--connect", &format!("redis://{login}{}", node.addr())]).output().unwrap();
+            let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            let has_advice = text.contains(&address) || text.contains("--upstream that the node was started with");
+            (output.status.code() == Some(1) && has_advice).then_some(())
+        });
+    }
+}
+
+#[test]
+fn status_commands_show_only_the_patterns_that_the_user_may_read() {
+    const RELEASE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end";
+    const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+    let roles = lockgate_testkit::tools::source_dir().join("configs/users.acl");
+    let roles_text = std::fs::read_to_string(&roles).unwrap();
+    let rules = "lock_keys = [{ match = 'theirs-rule:*' }, { match = 'theirs-shadow:*', mode = 'shadow' }, \
+                 { match = 'locks:rule:*' }, { match = '*', fair = true }]";
+    for users in [format!("acl.file = {roles:?}"), String::new()] {
+        let fixture = Fixture::with_config(&format!("{rules}\n{users}"));
+        for role in roles_text.lines().filter(|_| users.is_empty()) {
+            let rules = role.split(' ').skip(1);
+            let command: Vec<&str> = ["ACL", "SETUSER"].into_iter().chain(rules).collect();
+            assert_eq!(fixture.direct_client().call(&command), b"+OK\r\n");
+        }
+        let [mut admin, mut service] = ["admin", "lockservice"].map(|role| {
+            let mut client = fixture.client();
+            assert_eq!(client.run(&format!("AUTH {role} change-me-{role}")).text(), "OK");
+            client
+        });
+        for key in ["theirs-job:1", "locks:job:1", "theirs-shadow:1", "theirs-rule:1"] {
+            admin.run(&format!("SET {key} {TOKEN} NX PX 60000"));
+            admin.call(&["EVAL", RELEASE, "1", key, TOKEN]);
+        }
+        admin.acquires("theirs-held", "ann");
+        for pattern in ["theirs-frozen:1", "locks:frozen:*"] {
+            assert_eq!(admin.run(&format!("LOCK.FREEZE {pattern} x")).text(), "OK");
+        }
+        let read = |client: &mut lockgate_testkit::Wire, lines: &[&str]| -> String {
+            let replies = lines.iter().map(|line| client.call(&line.split(' ').collect::<Vec<_>>()));
+            String::from_utf8(replies.flatten().collect()).unwrap()
+        };
+        let names = ["theirs-job:*", "locks:job:*", "theirs-rule:*", "theirs-shadow:*", "theirs-frozen:1", "admin"];
+        eventually("the administrator sees all names", || {
+            let shown = read(&mut admin, &["LOCK.STATS", "LOCK.FREEZES"]);
+            names.iter().all(|name| shown.contains(name)).then_some(())
+        });
+        let others = ["LOCK.HEALTH", "LOCK.NODES", "INFO everything", "LOCK.LIST 0", "SCAN 0 COUNT 100", "RANDOMKEY"];
+        eventually("the role sees its own names, and never others", || {
+            let shown = read(&mut service, &["LOCK.STATS", "LOCK.FREEZES"]) + &read(&mut service, &others);
+            assert!(!shown.contains("theirs"), "{users}: {shown}");
+            ["locks:job:*", "locks:rule:*", "locks:frozen:*"].iter().all(|name| shown.contains(name)).then_some(())
+        });
+        assert_eq!(service.run("LOCK.STATS").field("roles").items(), []);
+        assert!(users.is_empty() || !service.run("LOCK.LIST 0").is_error(""));
+    }
+}

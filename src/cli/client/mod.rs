@@ -2,6 +2,7 @@
 
 mod connection;
 pub mod outage;
+mod problem;
 pub mod race;
 
 pub use self::connection::{

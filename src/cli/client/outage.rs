@@ -8,6 +8,9 @@ use super::connection::ServerTarget;
 
 /// The message that subcommands print when Lockgate is running but Redis is down.
 pub const UPSTREAM_DOWN_MESSAGE: &str = "Lockgate answers, but its upstream does not";
+/// `lockgate check` without arguments would check the embedded server, whatever upstream the node has.
+const OUTAGE_ADVICE: &str = "the node's log and dashboard have the reason, and so has 'lockgate check' with the --config or \
+                             --upstream that the node was started with";
 /// Timeout for each probe (`QUIT`, then `PING`) that tests whether Lockgate or its upstream is down.
 const OUTAGE_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -25,14 +28,22 @@ impl ServerTarget {
             let deadline = Instant::now() + OUTAGE_PROBE_TIMEOUT;
             self.connect(OUTAGE_PROBE_TIMEOUT)?.call_until(&[b"PING"], deadline)
         };
+        if is_outage_reply(&error.to_string()) {
+            return format!("{self}: {UPSTREAM_DOWN_MESSAGE}: {error}");
+        }
         if is_timeout_or_disconnect(error)
             && self.check_alive(OUTAGE_PROBE_TIMEOUT).is_ok()
             && ping_upstream().is_err_and(|error| is_timeout_or_disconnect(&error))
         {
-            return format!("{self}: {UPSTREAM_DOWN_MESSAGE}; run 'lockgate check' for the reason");
+            return format!("{self}: {UPSTREAM_DOWN_MESSAGE}; {OUTAGE_ADVICE}");
         }
-        format!("{self}: {error}")
+        self.explain_error(error)
     }
+}
+
+/// Whether `reply` is the error with which a running node answers for its upstream.
+pub fn is_outage_reply(reply: &str) -> bool {
+    reply.trim_start_matches('-').starts_with("UNAVAILABLE") && !reply.contains("shutting down")
 }
 
 /// Whether `error` is a timeout or a disconnect, as opposed to a refused connection or an error reply.

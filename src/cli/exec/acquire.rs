@@ -165,7 +165,7 @@ fn request_lock(
         Ok(Value::Error(line)) if line.starts_with(b"UNAVAILABLE shutting down") => {
             Err(AcquireError::Disconnected(lossy_text(line)))
         }
-        _ => Err(AcquireError::Refused(unexpected_reply(&reply).to_string())),
+        _ => Err(AcquireError::Refused(server.explain_error(&unexpected_reply(&reply)))),
     }
 }
 

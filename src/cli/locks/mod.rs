@@ -10,8 +10,9 @@ mod record;
 
 use super::args::{ConnectArgs, LocksCommand};
 use super::connect::{connect_urls, resolve_nodes, select_node};
+use super::direct::REPLY_TIMEOUT;
 use super::output::{CliResult, fail, load_config};
-use super::upstream::MasterConnections;
+use super::upstream::{MasterConnections, resolve_master};
 use direct::DirectLocks;
 use listing::{LockPrinter, OutputFormat};
 use lockgate_config::url::Upstream;
@@ -27,10 +28,18 @@ pub(super) fn run_locks_command(sources: &ConfigSources, connect: &ConnectArgs, 
     // `LOCKGATE_CONNECT` may be set for other subcommands, and must not redirect one that names its upstream.
     let names_upstream =
         loaded.file.is_some() || sources.flags.upstream.is_some() || loaded.config.upstream != Upstream::Embedded;
-    match names_upstream || connect_urls(sources, connect).is_empty() {
-        true => run_on_upstream(&loaded.config, command),
-        false => run_through_node(sources, connect, command),
-    }
+    let needs_node = match connect_urls(sources, connect).is_empty() {
+        // The node at the listen address may have been given its upstream on its own command line.
+        true => sources.flags.upstream.is_none() && lacks_embedded_server(&loaded.config),
+        false => !names_upstream,
+    };
+    if needs_node { run_through_node(sources, connect, command) } else { run_on_upstream(&loaded.config, command) }
+}
+
+/// Whether the upstream is the embedded server, and that does not run. One that was killed leaves its socket behind.
+fn lacks_embedded_server(config: &Config) -> bool {
+    config.upstream == Upstream::Embedded
+        && !resolve_master(config, None).is_ok_and(|server| server.connect_without_handshake(REPLY_TIMEOUT).is_ok())
 }
 
 fn run_on_upstream(config: &Config, command: &LocksCommand) -> CliResult {

@@ -43,11 +43,7 @@ impl<'a> NodeLocks<'a> {
     }
 
     fn report_error_reply(&self, error: &str) -> std::process::ExitCode {
-        let hint = match error.starts_with("ERR unknown command") {
-            true => "; --connect needs a current Lockgate, and --upstream takes a Redis",
-            false => "",
-        };
-        fail(format!("{}: {}{hint}", self.server, error.trim_end()))
+        fail(self.server.explain_error(&std::io::Error::other(error.trim_end())))
     }
 
     pub(super) fn for_each(&mut self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {

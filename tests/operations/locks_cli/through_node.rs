@@ -96,3 +96,26 @@ fn the_history_is_shown_on_the_command_line_and_in_the_api() {
     let lines: Vec<&str> = table.lines().collect();
     assert!(lines[1].contains("released") && lines[2].contains(&ann.local_addr().to_string()), "{table}");
 }
+
+#[test]
+fn without_an_upstream_or_an_embedded_server_the_node_at_the_listen_address_is_asked() {
+    let (fixture, state) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let run = |arguments: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+        command.env("XDG_STATE_HOME", state.path()).env("LOCKGATE_LISTEN", fixture.lockgate.addr().to_string());
+        command.arg("locks").args(arguments).output().unwrap()
+    };
+    fixture.client().acquires("orders:1", "ann");
+    assert!(stdout_of(&run(&["list"])).contains("orders:1"));
+
+    // An embedded server that was killed has left its socket.
+    std::fs::create_dir(state.path().join("lockgate")).unwrap();
+    drop(std::os::unix::net::UnixListener::bind(state.path().join("lockgate/redis.sock")).unwrap());
+    let installed = lockgate_testkit::tools::source_dir().join("configs/lockgate.toml");
+    let (exported, file) = (run(&["export", "--config", installed.to_str().unwrap()]), state.path().join("locks"));
+    std::fs::write(&file, stdout_of(&exported)).unwrap();
+    assert_eq!(stdout_of(&run(&["force", "orders:1"])), "orders:1: freed\n");
+    stdout_of(&run(&["import", file.to_str().unwrap()]));
+    assert_eq!(fixture.holder("orders:1").unwrap(), "ann");
+    assert_eq!(run(&["force", "orders:1", "--upstream", "embedded"]).status.code(), Some(1));
+}
