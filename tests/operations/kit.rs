@@ -1,5 +1,6 @@
 //! The deployment files in `configs/`. Each is validated by its own tool's checker, and then tested in use.
 
+mod backup;
 mod dashboards;
 mod deployments;
 mod node_alerts;
