@@ -6,6 +6,7 @@ mod systemd;
 mod take_over;
 
 use std::io::{IsTerminal, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -75,7 +76,7 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
         Some(embedded) => format!("embedded, data in {}", embedded.data_dir().display()),
         None => config.upstream.to_string(),
     };
-    print_listening_message(&running.address(), &upstream, show_hints);
+    print_listening_message(&running.address(), &upstream, admin.as_ref().map(AdminServer::address), show_hints);
     systemd::notify_ready();
     if let Some(pending) = pending_take_over {
         // The old process is told to stop only after the two have discovered each other, so that its waiters keep their queue positions.
@@ -205,22 +206,33 @@ fn start_admin(
 }
 
 /// Prints the readiness line that scripts wait for and, for interactive users, getting-started hints.
-fn print_listening_message(address: &str, upstream: &str, show_hints: bool) {
+fn print_listening_message(address: &str, upstream: &str, admin: Option<SocketAddr>, show_hints: bool) {
     let mut out = std::io::stdout().lock();
     // Write errors are ignored: the parent process may have closed standard output.
     let _ = writeln!(out, "Lockgate is listening on {address} (upstream: {upstream})");
     if show_hints || out.is_terminal() {
+        if let Some(admin) = admin {
+            let _ = writeln!(out, "The dashboard is at {}", dashboard_url(admin));
+        }
         let client = redis_cli_command(address);
         let _ = writeln!(
             out,
             "\nTry it from another terminal:\n\n  \
              {client} LOCK.ACQUIRE orders:1 alice TTL 60000\n  \
              {client} LOCK.ACQUIRE orders:1 bob WAIT 60000     # waits for alice\n  \
-             {client} LOCK.RELEASE orders:1 alice              # from a third: bob gets it at once\n\n\
+             {client} LOCK.RELEASE orders:1 alice              # from a third: bob gets it at once\n  \
+             {client} LOCK.RELEASE orders:1 bob\n\n\
              Ctrl-C stops it."
         );
     }
     let _ = out.flush();
+}
+
+fn dashboard_url(mut admin: SocketAddr) -> String {
+    if admin.ip().is_unspecified() {
+        admin.set_ip(if admin.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    format!("http://{admin}")
 }
 
 fn redis_cli_command(address: &str) -> String {

@@ -312,6 +312,44 @@ fn run_tutorial(name: &str, sessions: usize, more: &[(&str, &str)]) {
         followed += 1;
     }
     assert_eq!(followed, sessions, "{name} has another number of sessions");
+    assert_no_lock_is_held(&lockgate, name);
+}
+
+/// The reader goes on to another page with the same Lockgate.
+#[track_caller]
+fn assert_no_lock_is_held(lockgate: &Lockgate, page: &str) {
+    let list = ["locks", "list", "--json", "--connect", &lockgate.addr().to_string()];
+    let held = Command::new(env!("CARGO_BIN_EXE_lockgate")).args(list).output().unwrap();
+    assert!(held.status.success() && held.stdout.is_empty(), "{page} leaves a lock held: {held:?}");
+}
+
+#[test]
+fn the_recipe_for_ci_starts_a_node_that_grants_locks() {
+    let blocks = blocks(&read(&tools::source_dir().join("docs/start/tutorials/ci.md")));
+    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let listen = format!("unix://{}/s", folder.path().display());
+    let as_here = |text: &str| text.replace("redis://127.0.0.1:6379", &server.url()).replace("127.0.0.1:7379", &listen);
+    std::fs::write(folder.path().join(blocks[0].file.as_ref().unwrap()), as_here(&blocks[0].text)).unwrap();
+    let mut commands = shell_commands(&as_here(&blocks[1].text));
+    commands.insert(1, "redis-cli -s s LOCK.CONFIG GET failover.grace".to_owned());
+    let programs = Path::new(env!("CARGO_BIN_EXE_lockgate")).parent().unwrap().display();
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &commands.join("\n")]).current_dir(folder.path());
+    let output = shell.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap())).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "failover.grace\n100ms\nyour tests run here\n", "{output:?}");
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn the_hint_at_start_names_the_dashboard_and_releases_its_lock() {
+    let server = RedisServer::start();
+    for admin in ["127.0.0.1:0", "off"] {
+        let lockgate = Lockgate::serve(&["--hint", "--upstream", &server.url(), "--admin", admin], None);
+        lockgate.await_log("LOCK.RELEASE orders:1 bob");
+        let dashboard = (admin != "off").then(|| format!("http://{}", Admin::of(&lockgate).0));
+        let output = lockgate.output();
+        assert_eq!(output.lines().find_map(|line| line.strip_prefix("The dashboard is at ")), dashboard.as_deref());
+    }
 }
 
 #[test]
@@ -354,6 +392,9 @@ fn the_examples_of_the_readme_work_on_a_held_lock() {
     });
     assert_eq!(number(start(&lines[2])), 1);
     assert!(number(bob) > ann);
+    assert_eq!(number(start(&lines[3])), 1);
+    wire.run("DEL lock:a");
+    assert_no_lock_is_held(&lockgate, "README.md");
 }
 
 #[test]
