@@ -10,12 +10,12 @@ enum NodeProblem<'a> {
     #[error("{0}; start Lockgate, or name a running one with --connect")]
     NotRunning(&'a io::Error),
     #[error("it needs a password (NOAUTH); give one with --connect {example_url}, or in LOCKGATE_CONNECT{note}")]
-    NoPassword { example_url: String, note: &'a str },
+    NoPassword { example_url: String, note: String },
     #[error(
         "it refused the user or the password (WRONGPASS); correct the URL in --connect or LOCKGATE_CONNECT, as in \
          {example_url}{note}"
     )]
-    WrongPassword { example_url: String, note: &'a str },
+    WrongPassword { example_url: String, note: String },
     #[error(
         "this is Redis itself, or a Lockgate that is too old or only forwards (unknown command {command}); give \
          --connect the address of Lockgate, whose default port is 7379. Redis' address belongs in --upstream"
@@ -44,7 +44,7 @@ impl ServerTarget {
             false => format!("redis://[USER]:PASSWORD@{self}"),
         };
         // The handshake appends a note about a mistake that it sees in the URL.
-        let note = text.find(". Note: ").or_else(|| text.find(" Note: ")).map_or("", |at| &text[at..]);
+        let note = text.split_once(" Note: ").map(|(_, note)| format!(". Note: {note}")).unwrap_or_default();
         let reply = text.trim_start_matches('-');
         if reply.starts_with("NOAUTH") {
             Some(NodeProblem::NoPassword { example_url, note })
