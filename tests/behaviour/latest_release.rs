@@ -32,6 +32,12 @@ const KNOWN_FAILURES: &[(Option<UpstreamKind>, &str)] = &[
     (None, "acquire::withttl_reports_the_lease_that_was_granted"),
     (None, "acquire::withttl_reports_what_is_left_of_max_hold"),
     (None, "queue::an_owner_that_asks_again_after_its_timeout_keeps_its_position"),
+    (None, "profile::the_profile_sums_a_kind_of_lock_over_all_nodes"),
+    (None, "profile::the_profile_has_the_locks_of_libraries"),
+    (None, "profile::a_late_release_while_another_holds_the_lock_is_an_overlap"),
+    (None, "profile::a_late_extension_on_another_node_is_an_overrun"),
+    (None, "profile::a_late_release_of_a_library_is_an_overlap"),
+    (None, "profile::the_history_is_searched_by_pattern_owner_and_time"),
 ];
 
 /// A case that is expected to fail can pass by chance, so it counts as passing only if it does so this often.

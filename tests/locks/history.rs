@@ -73,6 +73,14 @@ fn a_user_reads_only_the_history_of_keys_that_it_may_read() {
         assert_eq!(ann.run("LOCK.HISTORY a:1").items()[0].field("user"), Reply::bulk("ann"));
         let denied = ann.run("LOCK.HISTORY b:1");
         assert!(denied.is_error("NOPERM"), "{denied:?}");
+        assert_eq!(ann.run("LOCK.HISTORY a:* GLOB").items()[0].field("key"), Reply::bulk("a:1"));
+        // Lockgate's own ACL checks a pattern as if it were a key.
+        let search = config.is_empty().then_some("LOCK.HISTORY * GLOB");
+        for line in search.into_iter().chain(["LOCK.PROFILE"]) {
+            let [own, all] = [&mut ann, &mut node.wire()].map(|client| client.call(&Vec::from_iter(line.split(' '))));
+            let names = |reply: Vec<u8>| ["a:", "b:"].map(|name| String::from_utf8_lossy(&reply).contains(name));
+            assert_eq!([names(own), names(all)], [[true, false], [true, true]], "{line}");
+        }
     }
 }
 
@@ -109,4 +117,40 @@ fn without_memory_there_is_no_history_but_holders_are_known() {
     assert_eq!(events(&mut ann, "k"), [""; 0]);
     let info = ann.run("LOCK.INFO k");
     assert_eq!((info.field("history_since"), info.field("client")), (Reply::Nil, address(&ann)));
+}
+
+#[test]
+fn the_audit_log_answers_for_the_time_before_a_restart() {
+    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let config = format!("nodes.id = 'n0'\naudit.file = {:?}", folder.path().join("audit.jsonl"));
+    let mut node = Lockgate::for_server_with(&server, &config);
+    node.wire().run("LOCK.ACQUIRE night:1 ann");
+    node.wire().run("LOCK.RELEASE night:1 ann");
+    node.terminate();
+    node.exit();
+    let node = Lockgate::for_server_with(&server, &config);
+    let mut bob = node.wire();
+    bob.run("LOCK.ACQUIRE night:1 bob WAIT 60000");
+    let all = ["acquired ann n0", "released ann n0", "acquired bob n0"];
+    assert!(events(&mut bob, "night:1").ends_with(&all.map(String::from)), "{:?}", events(&mut bob, "night:1"));
+    assert!(events(&mut bob, "night:* GLOB OWNER ann").ends_with(&[all[0], all[1]].map(String::from)));
+}
+
+#[test]
+fn an_overlap_is_published_and_counted_under_a_label_without_ids() {
+    let server = RedisServer::start();
+    let node = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], None);
+    let (mut ann, mut listener, key) = (node.wire(), node.wire(), "mail:ann@example.org:4711");
+    listener.run("SUBSCRIBE lockgate:events");
+    ann.run(&format!("LOCK.ACQUIRE {key} ann TTL 50"));
+    node.wire().run(&format!("LOCK.ACQUIRE {key} bob TTL 60000 WAIT 60000"));
+    ann.run(&format!("LOCK.RELEASE {key} ann"));
+    let messages = std::iter::repeat_with(|| listener.reply().items()[2].text());
+    let event = messages.into_iter().find(|event| event.contains(r#""event":"overlap""#)).unwrap();
+    assert!(event.contains(r#""owner":"ann""#) && event.contains(r#""other_owner":"bob""#), "{event}");
+    let metrics = Admin::of(&node).ask("GET", "/metrics").body;
+    for line in ["lockgate_lock_overlaps_total 1\n", r#"lockgate_profile_overruns_total{kind="mail:*:*"} 1"#] {
+        assert!(metrics.contains(line), "{line} is not in {metrics}");
+    }
+    assert!(!metrics.contains("example.org"));
 }

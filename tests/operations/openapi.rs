@@ -149,6 +149,13 @@ fn ask_about_freezes(ask: &mut impl Ask) {
     ask("DELETE", "/api/freezes", "?match=orders:*", "", 404);
 }
 
+fn ask_about_many_locks(ask: &mut impl Ask) {
+    ask("GET", "/api/profile", "?by=grants&count=5", "", 200);
+    ask("GET", "/api/profile", "?by=colour", "", 400);
+    ask("GET", "/api/history", "?match=orders:*&owner=ann&since=1", "", 200);
+    ask("GET", "/api/history", "?until=noon", "", 400);
+}
+
 #[test]
 fn the_server_answers_as_the_file_says() {
     let file = OpenApiSpec::read();
@@ -206,6 +213,7 @@ fn the_server_answers_as_the_file_says() {
     ask("DELETE", "/api/locks/{key}", "?db=3", "", 404);
     ask_about_terraform(&mut ask);
     ask_about_freezes(&mut ask);
+    ask_about_many_locks(&mut ask);
     ask("POST", "/api/cleanup", "", "", 200);
     ask("POST", "/api/connections/warmup", "", "", 200);
     ask("POST", "/api/cluster/leader/election", "", "", 200);

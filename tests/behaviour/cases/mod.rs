@@ -7,6 +7,7 @@ mod freezes;
 mod guard;
 mod inspection;
 mod nodes;
+mod profile;
 mod queue;
 mod release;
 mod release_delay;
@@ -31,6 +32,7 @@ const TOPICS: &[&[Case]] = &[
     freezes::CASES,
     guard::CASES,
     inspection::CASES,
+    profile::CASES,
     release::CASES,
     release_delay::CASES,
     several_keys::CASES,
