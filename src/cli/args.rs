@@ -200,6 +200,9 @@ pub(super) struct ExecOptions {
     /// The lease, at least 1s; it is renewed while the command runs
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     pub ttl: Duration,
+    /// Keep the lock until this long after its grant, even if the command ends sooner; exec does not wait for that
+    #[arg(long, value_name = "TIME", value_parser = parse_duration_allow_zero)]
+    pub at_least: Option<Duration>,
     /// Time between SIGTERM and SIGKILL; shortened if the lease would end first
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration_allow_zero)]
     pub grace: Duration,

@@ -21,6 +21,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Grant them again", "locks thaw 'deploy:*'"),
     ("Run one deployment at a time, on any machine", "exec deploy --wait 10m -- ./deploy.sh"),
     ("Skip a job if it is already running", "exec nightly-report --nonblock -- ./report.sh"),
+    ("Run a cron job on only one machine", "exec nightly-report --nonblock --at-least 5m -- ./report.sh"),
     ("Run up to three builds at once", "exec builds --limit 3 -- make"),
     ("Find out which locks an application takes", "learn --connect redis://10.0.0.5:6379 --duration 60s"),
     ("Find the mistakes in a configuration file", "config check --config lockgate.toml"),

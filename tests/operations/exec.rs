@@ -1,5 +1,6 @@
 //! `lockgate exec`, which runs a command under a lock.
 
+mod at_least;
 mod flags;
 mod leases;
 mod nodes;

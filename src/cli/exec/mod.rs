@@ -9,6 +9,7 @@
 //!   control treat it as if it had been started directly.
 
 mod acquire;
+mod at_least;
 mod job;
 mod lease;
 mod monitor;

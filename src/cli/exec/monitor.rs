@@ -7,6 +7,7 @@ use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 use super::acquire::{AcquireError, acquire_lock};
+use super::at_least::MinimumHold;
 use super::lease::{ConfirmedLease, LockLoss};
 use super::nodes::Node;
 use super::release::{ReleaseOutcome, release_lock};
@@ -54,11 +55,18 @@ pub(super) fn acquire_and_monitor_lock(
         Err(AcquireError::Cancelled) => return release(None, None),
         Err(reason) => return send(SupervisorEvent::NotAcquired(reason)),
     };
+    let granted_at = Instant::now();
     send(SupervisorEvent::Acquired { fence });
-    let renewal = LeaseRenewal::new(request.options.ttl, fence, Instant::now());
+    let renewal = LeaseRenewal::new(request.options.ttl, fence, granted_at);
     let mut monitor = LeaseMonitor { request, fence, renewal, connection: Some(connection), search: None };
     match monitor.renew_until_done(job_running, |lease| send(SupervisorEvent::Confirmed(lease))) {
-        Ok(()) => release(monitor.take_idle_connection(), Some(fence)),
+        Ok(()) => {
+            let connection = monitor.take_idle_connection();
+            match MinimumHold::after_job(request, fence, granted_at) {
+                Some(hold) => send(SupervisorEvent::Released(hold.keep(connection, Instant::now() + REPLY_TIMEOUT))),
+                None => release(connection, Some(fence)),
+            }
+        }
         Err(loss) => {
             drop(monitor);
             send(SupervisorEvent::Lost(loss));

@@ -20,6 +20,12 @@ pub(super) enum ReleaseOutcome {
     NotHeld,
     /// The lock may stay held until its lease ends.
     Failed,
+    /// The lock stays held for the rest of `--at-least`.
+    Kept,
+    /// A limit has cut the rest of `--at-least` to `lease`.
+    KeptShorter {
+        lease: Duration,
+    },
 }
 
 struct Release {

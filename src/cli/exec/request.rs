@@ -3,6 +3,7 @@
 use std::io::{self, PipeReader};
 use std::os::fd::AsFd;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, ppoll};
@@ -28,6 +29,8 @@ pub(super) struct ExecLockRequest {
     /// The options of `LOCK.ACQUIRE` for a shared or counted hold. Empty for an exclusive one.
     pub mode_options: Vec<String>,
     pub nodes: Mutex<NodeDirectory>,
+    /// `--at-least` applies only once the command has been started.
+    pub has_job_started: AtomicBool,
 }
 
 pub(super) struct NodeConnection {
@@ -41,7 +44,8 @@ impl ExecLockRequest {
         let counts =
             counts.into_iter().filter_map(|(name, count)| Some([name.to_owned(), count?.to_string()])).flatten();
         let mode_options = options.shared.then(|| "SHARED".to_owned()).into_iter().chain(counts).collect();
-        Arc::new(ExecLockRequest { options, owner, mode_options, nodes: Mutex::new(NodeDirectory::new(servers)) })
+        let nodes = Mutex::new(NodeDirectory::new(servers));
+        Arc::new(ExecLockRequest { options, owner, mode_options, nodes, has_job_started: AtomicBool::new(false) })
     }
 
     /// Fails unless `client`, which is connected to `node`, is known to reach the lock's upstream.

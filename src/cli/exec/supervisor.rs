@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, BufReader, PipeWriter, Read};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -154,6 +155,13 @@ impl JobSupervisor {
                 print_error(format!("the lock '{key}' was lost before the command ended"));
                 is_lost = true;
             }
+            ReleaseOutcome::KeptShorter { lease } => print_error(format!(
+                "'{key}' stays locked for only {} more; raise max_ttl or max_hold, or lower --at-least",
+                format_duration(lease)
+            )),
+            ReleaseOutcome::Failed if !is_lost && self.lock_request.options.at_least.is_some() => print_error(format!(
+                "no node confirmed when '{key}' is to end; it stays locked until its lease ends, which can be before --at-least"
+            )),
             ReleaseOutcome::Failed if !is_lost => {
                 print_error(format!("could not release '{key}'; it stays locked until its lease ends"));
             }
@@ -169,6 +177,7 @@ impl JobSupervisor {
     /// Runs the command, stops it if the lock is lost, and returns its exit status once all its descendants have exited too.
     fn supervise(&mut self, mut job: SupervisedJob, schedule: &mut KillSchedule) -> u8 {
         if schedule.due_action(Instant::now()).0 == ChildProcessAction::Run {
+            self.lock_request.has_job_started.store(true, Ordering::SeqCst);
             job.start();
         }
         let (mut last_action, mut next_scan_at) = (ChildProcessAction::Run, Instant::now());
