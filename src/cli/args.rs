@@ -259,10 +259,17 @@ pub(super) enum LocksCommand {
         json: bool,
     },
     /// Force-release locks; each goes to its next waiter
+    ///
+    /// With --owner or --match, it lists the locks and asks first, and frees none that has changed hands since it was listed.
     Force {
         /// The lock keys
-        #[arg(required = true, value_name = "KEY")]
+        #[arg(value_name = "KEY", required_unless_present_any = ["pattern", "owner"], conflicts_with_all = ["pattern", "owner"])]
         keys: Vec<String>,
+        #[command(flatten)]
+        filter: LockFilter,
+        /// Do not ask
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Stop new grants of matching locks on all nodes; needs a running Lockgate
     Freeze {

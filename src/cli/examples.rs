@@ -15,6 +15,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Show the health of a running node", "status --connect redis://:PASSWORD@10.0.0.21:7379"),
     ("Watch who holds which lock, and who waits", "top"),
     ("Free a lock whose holder you have stopped", "locks force orders:1 --connect redis://10.0.0.21:7379"),
+    ("Free all locks of a worker that has died", "locks force --owner worker-7 --connect redis://10.0.0.21:7379"),
     ("List some of the held locks", "locks list --match 'orders:*' --connect redis://10.0.0.21:7379"),
     ("Show who has held a lock", "locks history orders:1"),
     ("Grant no deployment locks for two hours", "locks freeze 'deploy:*' incident-4711 --ttl 2h"),

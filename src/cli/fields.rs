@@ -54,7 +54,7 @@ pub(super) fn reply_to_json(value: &Value<'_>) -> serde_json::Value {
 }
 
 /// The connection behind a holder or a waiter.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct ClientIdentity {
     address: Option<Vec<u8>>,
     name: Option<Vec<u8>>,

@@ -1,5 +1,6 @@
 //! `lockgate locks`, which works on the upstream directly, without a running Lockgate.
 
+mod bulk_force;
 mod through_node;
 
 use lockgate_testkit::{Fixture, Reply};

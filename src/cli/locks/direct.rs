@@ -2,7 +2,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::listing::{LockVisitor, report_io_error, table_cell};
+use super::bulk_force::HoldSource;
+use super::listing::{ListedLock, LockVisitor, report_io_error, table_cell};
 use super::record::{LockKind, LockRecord};
 use crate::cli::args::LockFilter;
 use crate::cli::direct::{DirectConnection, ScannedStringKey, StringPage};
@@ -38,16 +39,8 @@ impl DirectLocks<'_> {
         for name in keys {
             let connection = masters.master_for_key(name.as_bytes());
             let key = LockKey::new(connection.db, name.as_bytes());
-            let sent_at_us = WallClock::default().unix_us();
-            let times = ScriptContext {
-                sent_at_us,
-                attempts_known_until_us: sent_at_us,
-                stale_waiter: None,
-                current_hold_fence: None,
-                min_trusted_fence: 0,
-            };
             let is_rule_key = is_lock_by_name(rules, &key.name) || self.is_detected_lock(&store, &key);
-            match block_on(store.release(connection, &key, None, None, &[], times, is_rule_key)) {
+            match block_on(store.release(connection, &key, None, None, &[], script_context(), is_rule_key)) {
                 Ok(freed) if freed.outcome == HolderOutcome::Applied => {
                     let record =
                         freed.forced_value.and_then(|value| LockRecord::from_redis_value(&key.name, &value, None));
@@ -167,6 +160,59 @@ impl DirectLocks<'_> {
             }
         }
         denied.report()
+    }
+}
+
+/// The locks of the upstream, with one store for all releases.
+pub(super) struct DirectHolds<'a> {
+    locks: DirectLocks<'a>,
+    store: Store,
+}
+
+impl<'a> DirectHolds<'a> {
+    pub(super) fn new(locks: DirectLocks<'a>) -> CliResult<Self> {
+        let store = locks.masters.lock_store(locks.masters.cluster_slots.is_some()).map_err(fail)?;
+        Ok(DirectHolds { locks, store })
+    }
+}
+
+impl HoldSource for DirectHolds<'_> {
+    const IS_NODE: bool = false;
+
+    fn list_holds(&mut self, filter: &LockFilter) -> CliResult<Vec<ListedLock>> {
+        let mut holds = Vec::new();
+        self.locks.for_each(filter, &mut |lock| {
+            holds.push(lock);
+            Ok(())
+        })?;
+        Ok(holds)
+    }
+
+    fn shown_owner(&self, hold: &LockRecord) -> Vec<u8> {
+        self.locks.owner_of(hold)
+    }
+
+    /// Releases the hold as its owner would. The owner of a `SET NX` lock is its whole value.
+    fn force_hold(&mut self, hold: &LockRecord) -> CliResult<bool> {
+        let DirectHolds { locks, store } = &*self;
+        let connection = locks.masters.master_for_key(&hold.key);
+        let key = LockKey::new(connection.db, &hold.key);
+        let is_rule_key = is_lock_by_name(locks.rules, &hold.key);
+        block_on(store.release(connection, &key, Some(&hold.owner), hold.fence(), &[], script_context(), is_rule_key))
+            .map(|freed| freed.outcome == HolderOutcome::Applied)
+            .map_err(|reason| fail(format!("{}: {reason}", table_cell(&hold.key))))
+    }
+}
+
+/// The context of a script that is sent now, by a caller without waiters.
+fn script_context() -> ScriptContext {
+    let sent_at_us = WallClock::default().unix_us();
+    ScriptContext {
+        sent_at_us,
+        attempts_known_until_us: sent_at_us,
+        stale_waiter: None,
+        current_hold_fence: None,
+        min_trusted_fence: 0,
     }
 }
 

@@ -14,6 +14,7 @@ const COLUMNS: [&str; 7] = ["KEY", "OWNER", "FENCE", "PRIORITY", "HELD", "EXPIRE
 const NODE_COLUMNS: [&str; 2] = ["WAITERS", "CLIENT"];
 
 /// A held lock. The fields after `record` are known only to a node.
+#[derive(Clone)]
 pub(super) struct ListedLock {
     pub record: LockRecord,
     pub acquired_at_ms: Option<u64>,
@@ -21,6 +22,8 @@ pub(super) struct ListedLock {
     pub client: ClientIdentity,
     /// The owner is a part of the value, or its digest.
     pub has_owner_pointer: bool,
+    /// The further holders of a library's hash or sorted set.
+    pub other_owners: Vec<Vec<u8>>,
 }
 
 impl From<LockRecord> for ListedLock {
@@ -29,7 +32,14 @@ impl From<LockRecord> for ListedLock {
             LockKind::Fenced { acquired_at_ms, .. } => acquired_at_ms,
             LockKind::SetNx => None,
         };
-        ListedLock { record, acquired_at_ms, waiters: 0, client: ClientIdentity::default(), has_owner_pointer: false }
+        ListedLock {
+            record,
+            acquired_at_ms,
+            waiters: 0,
+            client: ClientIdentity::default(),
+            has_owner_pointer: false,
+            other_owners: Vec::new(),
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! `lockgate locks`: lists, exports, imports and force-releases locks, on the upstream or through a node, shows a lock's history, and freezes locks.
 
+mod bulk_force;
 mod direct;
 mod freezes;
 mod history;
@@ -13,7 +14,7 @@ use super::connect::{connect_urls, resolve_nodes, select_node};
 use super::direct::REPLY_TIMEOUT;
 use super::output::{CliResult, fail, load_config};
 use super::upstream::{MasterConnections, resolve_master};
-use direct::DirectLocks;
+use direct::{DirectHolds, DirectLocks};
 use listing::{LockPrinter, OutputFormat};
 use lockgate_config::url::Upstream;
 use lockgate_config::{Config, ConfigSources};
@@ -60,7 +61,10 @@ fn run_on_upstream(config: &Config, command: &LocksCommand) -> CliResult {
         LocksCommand::Import { file } => {
             import::import_locks(file.as_deref(), &masters, masters.cluster_slots.is_some(), &config.limits)
         }
-        LocksCommand::Force { keys } => locks.force(keys),
+        LocksCommand::Force { keys, filter, yes } if keys.is_empty() => {
+            bulk_force::force_matching(&mut DirectHolds::new(locks)?, filter, *yes)
+        }
+        LocksCommand::Force { keys, .. } => locks.force(keys),
         _ => unreachable!("the other subcommands need a node"),
     }
 }
@@ -84,7 +88,10 @@ fn run_through_node(sources: &ConfigSources, connect: &ConnectArgs, command: &Lo
         LocksCommand::Freeze { pattern, reason, ttl } => freezes::freeze(&mut node, pattern, reason, *ttl),
         LocksCommand::Thaw { pattern } => freezes::thaw(&mut node, pattern),
         LocksCommand::Freezes { json } => freezes::print_freezes(&mut node, *json),
-        LocksCommand::Force { keys } => node.force(keys),
+        LocksCommand::Force { keys, filter, yes } if keys.is_empty() => {
+            bulk_force::force_matching(&mut node, filter, *yes)
+        }
+        LocksCommand::Force { keys, .. } => node.force(keys),
         LocksCommand::History { key, count, json } => history::print_history(&mut node, key.as_bytes(), *count, *json),
     }
 }

@@ -2,12 +2,13 @@
 
 use std::collections::HashSet;
 
+use super::bulk_force::HoldSource;
 use super::listing::{ListedLock, LockVisitor, report_io_error, table_cell};
 use super::record::{LockKind, LockRecord};
 use crate::cli::args::LockFilter;
 use crate::cli::client::{BlockingClient, ServerTarget, error_text};
 use crate::cli::direct::{DirectConnection, REPLY_TIMEOUT};
-use crate::cli::fields::{ClientIdentity, map_bytes, map_text, map_u64};
+use crate::cli::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64};
 use crate::cli::lock_list::{FIRST_CURSOR, read_lock_page};
 use crate::cli::output::{CliResult, fail, print};
 use crate::cli::upstream::MasterConnections;
@@ -21,7 +22,6 @@ use lockgate_telemetry::log::print_error;
 
 /// `LOCK.LIST` reads only 4096 bytes of a value. A lock whose owner and metadata are shorter than this is certainly complete.
 const MAX_COMPLETE_LISTED_BYTES: usize = 2048;
-
 pub(super) struct NodeLocks<'a> {
     server: &'a ServerTarget,
     client: BlockingClient,
@@ -43,7 +43,10 @@ impl<'a> NodeLocks<'a> {
     }
 
     fn report_error_reply(&self, error: &str) -> std::process::ExitCode {
-        fail(self.server.explain_error(&std::io::Error::other(error.trim_end())))
+        let is_unknown_option =
+            error.starts_with("ERR wrong number of arguments") || error.starts_with("ERR syntax error");
+        let hint = if is_unknown_option { "; the node is too old for this option, so upgrade it" } else { "" };
+        fail(self.server.explain_error(&std::io::Error::other(error.trim_end())) + hint)
     }
 
     pub(super) fn for_each(&mut self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
@@ -183,6 +186,35 @@ impl<'a> NodeLocks<'a> {
     }
 }
 
+impl HoldSource for NodeLocks<'_> {
+    const IS_NODE: bool = true;
+
+    fn list_holds(&mut self, filter: &LockFilter) -> CliResult<Vec<ListedLock>> {
+        let mut holds = Vec::new();
+        self.for_each(filter, &mut |mut lock| {
+            for owner in std::mem::take(&mut lock.other_owners) {
+                let record = LockRecord { owner, ..lock.record.clone() };
+                holds.push(ListedLock { waiters: lock.waiters, ..record.into() });
+            }
+            holds.push(lock);
+            Ok(())
+        })?;
+        holds.retain(|hold| filter.owner.as_ref().is_none_or(|owner| owner.as_bytes() == hold.record.owner));
+        Ok(holds)
+    }
+
+    fn shown_owner(&self, hold: &LockRecord) -> Vec<u8> {
+        hold.owner.clone()
+    }
+
+    fn force_hold(&mut self, hold: &LockRecord) -> CliResult<bool> {
+        let fence = hold.fence().map(|fence| fence.0.to_string());
+        let mut args: Vec<&[u8]> = vec![b"LOCK.FORCE", &hold.key, b"OWNER", &hold.owner];
+        args.extend(fence.iter().flat_map(|fence| [b"FENCE", fence.as_bytes()]));
+        Ok(self.call(&args)? == b":1\r\n")
+    }
+}
+
 /// Parses a `LOCK.INFO` map. Returns `None` if the lock is not held.
 fn parse_lock(info: &Value<'_>) -> Option<ListedLock> {
     parse_hold(info, map_bytes(info, "key")?, LockMode::EXCLUSIVE)
@@ -199,7 +231,10 @@ fn parse_hold(info: &Value<'_>, key: Vec<u8>, mode: LockMode) -> Option<ListedLo
         mode,
     });
     let owner = map_bytes(info, "owner")?;
+    let owners = map_items(info, "owners").iter().filter_map(Value::as_bytes);
+    let other_owners = owners.filter(|other| *other != owner).map(<[u8]>::to_vec).collect();
     Some(ListedLock {
+        other_owners,
         record: LockRecord { key, owner, ttl_ms: map_u64(info, "ttl"), kind },
         acquired_at_ms,
         waiters: map_u64(info, "waiters").unwrap_or(0),

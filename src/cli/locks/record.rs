@@ -14,7 +14,7 @@ const END_TIME_MARGIN_MS: u64 = 315_360_000_000;
 const END_TIME_MARGIN_S: u64 = 2_592_000;
 
 /// A lock that was read from the upstream or is to be imported.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) struct LockRecord {
     pub key: Vec<u8>,
     pub owner: Vec<u8>,
@@ -67,6 +67,10 @@ impl LockRecord {
             (json["limit"], json["permits"]) = (limit.into(), self.mode().permits().into());
         }
         json
+    }
+
+    pub(super) fn fence(&self) -> Option<Fence> {
+        if let LockKind::Fenced { fence, .. } = self.kind { fence } else { None }
     }
 
     pub(super) fn mode(&self) -> LockMode {

@@ -11,6 +11,7 @@ cases! {
     a_transfer_bypasses_the_queue_and_a_release_does_not,
     a_lock_of_set_nx_can_be_transferred_and_data_cannot,
     a_forced_lock_goes_to_the_next_in_line_and_its_holder_is_told.in_one_slot(),
+    a_force_with_an_owner_ends_only_that_hold,
 }
 
 fn a_transfer_gives_the_lock_to_another_under_a_new_fence(fixture: &Fixture) {
@@ -80,4 +81,25 @@ fn a_forced_lock_goes_to_the_next_in_line_and_its_holder_is_told(fixture: &Fixtu
     assert_eq!(admin.run("LOCK.FORCE data"), Reply::Error("ERR 'data' is not a lock".into()));
     assert!(admin.run("LOCK.FORCE list").is_error("WRONGTYPE"));
     assert_eq!(fixture.direct_client().run("EXISTS lock:1 data list"), Reply::Int(2));
+}
+
+fn a_force_with_an_owner_ends_only_that_hold(fixture: &Fixture) {
+    let mut admin = fixture.client();
+    let mut waiter = fixture.client();
+    let fence = admin.acquires("orders:1", "ann");
+    waiter.send_waiting_acquire("orders:1", "bob");
+    fixture.await_waiters("orders:1", 1);
+    assert_eq!(admin.run("LOCK.FORCE orders:1 OWNER bob"), Reply::Int(0));
+    assert_eq!(admin.run(&format!("LOCK.FORCE orders:1 OWNER ann FENCE {}", fence - 1)), Reply::Int(0));
+    assert_eq!(admin.run(&format!("LOCK.FORCE orders:1 OWNER ann FENCE {fence}")), Reply::Int(1));
+    assert!(waiter.expect_grant() > fence);
+    assert_eq!(admin.run("LOCK.FORCE orders:1 OWNER ann"), Reply::Int(0));
+
+    admin.run("SET lock:1 token NX PX 60000");
+    assert_eq!(admin.run("LOCK.FORCE lock:1 OWNER token"), Reply::Int(1));
+    for reader in ["ann", "bob"] {
+        admin.run(&format!("LOCK.ACQUIRE readers {reader} TTL 60000 SHARED")).int();
+    }
+    assert_eq!(admin.run("LOCK.FORCE readers OWNER ann"), Reply::Int(1));
+    assert_eq!(admin.run("LOCK.INFO readers").field("owners").items(), [Reply::bulk("bob")]);
 }

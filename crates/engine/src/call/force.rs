@@ -6,13 +6,14 @@ use futures_util::future::join_all;
 use lockgate_core::domain::{LockKey, OwnerId};
 use lockgate_core::fair::wake_channel::{MessageLibrary, fair_lock_channel, fair_lock_queue};
 use lockgate_core::fair::{KeySize, LibraryProfile};
-
+use lockgate_core::group::is_group_marker;
+use lockgate_resp::commands::lock_args::ForceCondition;
 use lockgate_store::plain::call;
 use lockgate_store::reply::Reply;
 use lockgate_store::{HolderOutcome, Store, StoreError};
 use lockgate_upstream::call::Caller;
 
-use super::release::{RPC_FORCE_RELEASED, Releaser, end_hold};
+use super::release::{RPC_FORCE_RELEASED, Releaser, end_hold, force_hold};
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
@@ -29,6 +30,21 @@ use crate::value::parse_fence;
 /// The index of the last waiter for Redisson's fair lock that is woken. Its script drops those that are gone.
 const LAST_WOKEN_WAITER: &[u8] = b"15";
 
+/// Removes the holder `ARGV[1]` from a library's hash or sorted set, and the key with its last holder. `mode` and `__write__` are the
+/// markers of Redisson and Symfony. Returns 0 if it was no holder, 1 if the key is gone, and 2 if other holders remain.
+const REMOVE_HOLDER_SCRIPT: &[u8] = b"\
+local kind = redis.call('TYPE', KEYS[1]).ok
+local markers = {mode = true, __write__ = true}
+if markers[ARGV[1]] or (kind ~= 'hash' and kind ~= 'zset') then return 0 end
+local is_hash = kind == 'hash'
+if redis.call(is_hash and 'HDEL' or 'ZREM', KEYS[1], ARGV[1]) == 0 then return 0 end
+local members = is_hash and redis.call('HGETALL', KEYS[1]) or redis.call('ZRANGE', KEYS[1], 0, -1, 'WITHSCORES')
+for index = 1, #members, 2 do
+  if not markers[members[index]] then return 2 end
+end
+redis.call('DEL', KEYS[1])
+return 1";
+
 pub struct Force<'a> {
     pub clock: &'a Clock,
     pub settings: &'a LockSettings,
@@ -43,15 +59,26 @@ pub struct Force<'a> {
 }
 
 impl Force<'_> {
-    /// `LOCK.FORCE`: ends any owner's hold and hands the lock to the next waiter.
-    pub async fn run<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey) -> CallResult {
+    /// `LOCK.FORCE`: ends the holds of all owners, or the one that meets `condition`, and hands the lock to the next waiter.
+    pub async fn run<C: Caller>(
+        &self,
+        ctx: &RequestContext<C>,
+        key: LockKey,
+        condition: Option<ForceCondition>,
+    ) -> CallResult {
         if self.settings.is_fair_key(&key)
-            && let Some(reply) = self.force_fair_key(ctx, &key).await?
+            && let Some(reply) = self.force_fair_key(ctx, &key, condition.as_ref()).await?
         {
             return Ok(reply);
         }
         let sent_at = self.clock.now();
-        let (outcome, taken) = end_hold(self.releaser, ctx, key.clone(), None).await?;
+        let (outcome, taken) = match &condition {
+            None => end_hold(self.releaser, ctx, key.clone(), None).await?,
+            Some(condition) => match self.find_hold(&ctx.client_link, &key, condition).await? {
+                Some(value) => force_hold(self.releaser, ctx, key.clone(), value).await?,
+                None => return Ok(LockReply::Integer(0)),
+            },
+        };
         if outcome == HolderOutcome::Applied && self.fair.table().has_keys() {
             record_key_size(self.fair, &key, KeySize::ABSENT, sent_at);
         }
@@ -65,11 +92,35 @@ impl Force<'_> {
         Ok(LockReply::Integer(i64::from(outcome == HolderOutcome::Applied)))
     }
 
+    /// The value of the hold that meets `condition`. The script cannot decide that alone, because a rule may find the owner in the value.
+    async fn find_hold(
+        &self,
+        caller: &impl Caller,
+        key: &LockKey,
+        condition: &ForceCondition,
+    ) -> Result<Option<Arc<[u8]>>, LockError> {
+        let held = match self.store.read_holder(caller, key, true).await? {
+            Some(held) if is_group_marker(&held.value) => {
+                self.store.read_holder(caller, &key.for_holder(&condition.owner), true).await?
+            }
+            held => held,
+        };
+        let Some(held) = held else { return Ok(None) };
+        let fence = parse_fence(&held.value);
+        if fence.is_none() && !self.settings.is_rule_key(key) && !self.settings.is_fair_key(key) {
+            return Err(StoreError::NotALock(key.clone()).into());
+        }
+        let is_met = *self.reader.owner_of(key, &held.value) == *condition.owner
+            && (condition.fence.is_none() || condition.fence == fence);
+        Ok(is_met.then_some(held.value))
+    }
+
     /// Frees a hash or sorted set, and refuses data. Returns `None` for a string lock or a free key, which the release script handles.
     async fn force_fair_key<C: Caller>(
         &self,
         ctx: &RequestContext<C>,
         key: &LockKey,
+        condition: Option<&ForceCondition>,
     ) -> Result<Option<LockReply>, LockError> {
         let lock = match self.store.read_holder(&ctx.client_link, key, true).await {
             Ok(None) => return Ok(None),
@@ -89,18 +140,26 @@ impl Force<'_> {
             );
             return Err(StoreError::from_error_line(line).into());
         };
-        let deleted = call(&ctx.client_link, &[b"DEL", &key.name]).await?;
-        if deleted != Reply::Integer(1) {
+        let removed = match condition {
+            None => call(&ctx.client_link, &[b"DEL", &key.name]).await?,
+            Some(ForceCondition { owner, fence: None }) => {
+                call(&ctx.client_link, &[b"EVAL", REMOVE_HOLDER_SCRIPT, b"1", &key.name, owner]).await?
+            }
+            Some(_) => Reply::Integer(0),
+        };
+        if removed == Reply::Integer(0) {
             return Ok(Some(LockReply::Integer(0)));
         }
-        let owner = self.reader.owner_of(key, &held.value);
+        let token = condition.map_or(&held.value, |condition| &condition.owner);
+        let owner = self.reader.owner_of(key, token);
         let owner = owner.escape_ascii();
         tracing::warn!(%key, %owner, by = ctx.session_id, user = %ctx.user.escape_ascii(), "a lock was taken from its holder (LOCK.FORCE)");
         let now = self.clock.now();
-        let ended =
-            Ended { client: Some(&ctx.client), ..Ended::of_value(EndCause::Forced { since_ms: None }, &held.value) };
-        self.holds.apply(&token_hold_key(key, &held.value), HoldChange::Ended(ended), now);
-        record_key_size(self.fair, key, KeySize::ABSENT, now);
+        let ended = Ended { client: Some(&ctx.client), ..Ended::of_value(EndCause::Forced { since_ms: None }, token) };
+        self.holds.apply(&token_hold_key(key, token), HoldChange::Ended(ended), now);
+        if removed == Reply::Integer(1) {
+            record_key_size(self.fair, key, KeySize::ABSENT, now);
+        }
         if profile != LibraryProfile::Symfony {
             wake_redisson_waiters(self.fair, &ctx.client_link, &key.name).await;
         }

@@ -59,6 +59,8 @@ pub struct Release {
     /// `None` for `LOCK.FORCE`.
     owner: Option<OwnerId>,
     fence: Option<Fence>,
+    /// The value of the only hold that a `LOCK.FORCE` may end.
+    forced_value: Option<Arc<[u8]>>,
     grant_input: GrantInput,
 }
 
@@ -74,7 +76,7 @@ impl Release {
     ) -> Release {
         // `force` has found that a key of a fair rule is a lock.
         let is_rule_key = settings.is_rule_key(&key) || (owner.is_none() && settings.is_fair_key(&key));
-        Release { key, is_rule_key, owner, fence, grant_input: empty_grant_input(now, 0) }
+        Release { key, is_rule_key, owner, fence, forced_value: None, grant_input: empty_grant_input(now, 0) }
     }
 
     /// Announces the release to the key's queue, if it has one, and offers the lock to its best waiters.
@@ -91,11 +93,15 @@ impl Release {
 
     #[inline]
     pub fn script_call(&self) -> BatchScriptCall<'_> {
+        let operation = match &self.forced_value {
+            Some(value) => BatchOperation::Release(Some(owner_of(value)), parse_fence(value)),
+            None => BatchOperation::Release(self.owner.as_ref().map(OwnerId::as_bytes), self.fence),
+        };
         BatchScriptCall {
             key: &self.key,
             is_rule_key: self.is_rule_key,
             offered_waiters: &self.grant_input.candidates,
-            operation: BatchOperation::Release(self.owner.as_ref().map(OwnerId::as_bytes), self.fence),
+            operation,
             needs_previous_grant: false,
         }
     }
@@ -129,8 +135,15 @@ impl Release {
         let Release { key, owner, fence, grant_input, .. } = self;
         let _panic_guard = QueuePanicGuard::new(wait_queues, key, grant_input.queue_id);
         let context = self.script_context(clock);
-        let freed = reply
-            .and_then(|reply| store.parse_release_reply(reply, key, owner.is_none(), &grant_input.candidates, context));
+        let ends_any_hold = owner.is_none() && self.forced_value.is_none();
+        let mut freed = reply
+            .and_then(|reply| store.parse_release_reply(reply, key, ends_any_hold, &grant_input.candidates, context));
+        if let (Some(value), Ok(freed)) = (&self.forced_value, &mut freed)
+            && freed.outcome == HolderOutcome::Applied
+            && freed.ended_shared.is_empty()
+        {
+            freed.forced_value = Some(value.clone());
+        }
         SentRelease { releaser, client, key, owner: owner.as_ref(), fence: *fence, grant_input }
             .on_result(freed, service)
     }
@@ -185,8 +198,26 @@ pub(super) fn end_hold<C: Caller>(
     key: LockKey,
     owner: Option<OwnerId>,
 ) -> DetachOnDrop<ReleaseResult> {
-    let Releaser { clock, settings, wait_queues, tasks, .. } = &**releaser;
-    let mut release = Release::new(settings, key, owner, None, clock.now());
+    send_release(releaser, ctx, Release::new(&releaser.settings, key, owner, None, releaser.clock.now()))
+}
+
+/// Like [`end_hold`] without an owner, but ends only the hold that had `value`.
+pub(super) fn force_hold<C: Caller>(
+    releaser: &Arc<Releaser>,
+    ctx: &RequestContext<C>,
+    key: LockKey,
+    value: Arc<[u8]>,
+) -> DetachOnDrop<ReleaseResult> {
+    let release = Release::new(&releaser.settings, key, None, None, releaser.clock.now());
+    send_release(releaser, ctx, Release { forced_value: Some(value), ..release })
+}
+
+fn send_release<C: Caller>(
+    releaser: &Arc<Releaser>,
+    ctx: &RequestContext<C>,
+    mut release: Release,
+) -> DetachOnDrop<ReleaseResult> {
+    let Releaser { wait_queues, tasks, .. } = &**releaser;
     release.offer_to_waiters(wait_queues, &releaser.queue_driver, &ctx.service_link);
     let releaser = releaser.clone();
     let caller = ctx.client_link.clone();

@@ -241,7 +241,7 @@ impl LockService {
             LockCommand::History(args) => Box::pin(queries.history_query.run(ctx, args)).await,
             LockCommand::Profile(args) => Box::pin(self.profile_query().run(ctx, args)).await,
             LockCommand::List(args) => Box::pin(queries.listing.list(ctx, args)).await,
-            LockCommand::Force { key } => Box::pin(self.force().run(ctx, at(key))).await,
+            LockCommand::Force { key, condition } => Box::pin(self.force().run(ctx, at(key), condition)).await,
             LockCommand::AcquireAll(args) => {
                 let may_wait = args.wait_ms > 0;
                 let mut call = Box::pin(acquire_all(&acquires.acquirer, ctx, args, requester));

@@ -82,6 +82,7 @@ const NUMKEYS_ARG: ArgumentDoc = required_arg("numkeys", ArgumentKind::Integer);
 const KEYS_ARG: ArgumentDoc = repeated_arg("key", ArgumentKind::Key);
 const EXTEND_ARGS: &[ArgumentDoc] =
     &[KEY_ARG, OWNER_ARG, required_arg("ttl", ArgumentKind::Integer), FENCE_ARG, WITHTTL_ARG];
+const FORCE_ARGS: &[ArgumentDoc] = &[KEY_ARG, keyword_option("OWNER", "owner", ArgumentKind::String), FENCE_ARG];
 const REQUIRED_FENCE_ARG: ArgumentDoc = required_arg("fence", ArgumentKind::Integer);
 const GUARDED_COMMAND_ARGS: ArgumentDoc =
     ArgumentDoc { is_repeatable: true, ..optional_arg("arg", ArgumentKind::String) };
@@ -353,11 +354,11 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     },
     LockSpec {
         name: "lock.force",
-        arity: 2,
+        arity: -2,
         keys: KeySpecLayout::First(DELETE_KEY_FLAGS),
         summary: "Releases a lock regardless of its holder and hands it to the next waiter.",
         complexity: O_LOG_WAITERS_DOC,
-        arguments: &[KEY_ARG],
+        arguments: FORCE_ARGS,
         ..ADMIN_WRITE_SPEC
     },
     LockSpec {

@@ -19,7 +19,7 @@
 //! LOCK.HISTORY    key [COUNT n] [OWNER owner] [SINCE ms] [UNTIL ms] [GLOB]
 //! LOCK.PROFILE    [COUNT n] [BY waited | held | grants | overruns]
 //! LOCK.LIST       cursor [MATCH glob] [COUNT n] [OWNER owner]
-//! LOCK.FORCE      key
+//! LOCK.FORCE      key [OWNER owner [FENCE n]]
 //! LOCK.FREEZE     glob reason [TTL ms]
 //! LOCK.THAW       glob
 //! LOCK.ACQUIREALL numkeys key… owner [TTL ms] [WAIT ms] [PRIORITY level]
@@ -31,6 +31,7 @@
 //! ```
 
 mod acquire;
+mod force;
 mod freeze;
 mod multi_key;
 mod operator;
@@ -40,6 +41,7 @@ use std::slice;
 use std::sync::Arc;
 
 pub use acquire::{AcquireArgs, LockConnectionBinding, LockTransferArgs};
+pub use force::ForceCondition;
 pub use freeze::FreezeArgs;
 pub use multi_key::AcquireAllArgs;
 pub use operator::{HistoryArgs, LockConfigArgs, LockListArgs, ProfileArgs, ProfileOrder, SlowLogArgs};
@@ -132,7 +134,7 @@ pub enum LockCommand {
     History(HistoryArgs),
     Profile(ProfileArgs),
     List(LockListArgs),
-    Force { key: Arc<[u8]> },
+    Force { key: Arc<[u8]>, condition: Option<ForceCondition> },
     Freeze(FreezeArgs),
     Thaw { pattern: Vec<u8> },
     Freezes,
@@ -201,7 +203,7 @@ impl LockCommand {
             "lock.history" => LockCommand::History(HistoryArgs::parse(params)?),
             "lock.profile" => LockCommand::Profile(ProfileArgs::parse(params)?),
             "lock.list" => LockCommand::List(LockListArgs::parse(params)?),
-            "lock.force" => LockCommand::Force { key: key() },
+            "lock.force" => LockCommand::Force { key: key(), condition: ForceCondition::parse(&params[1..])? },
             "lock.freeze" => LockCommand::Freeze(FreezeArgs::parse(params)?),
             "lock.thaw" => LockCommand::Thaw { pattern: params[0].to_vec() },
             "lock.freezes" => LockCommand::Freezes,
@@ -304,7 +306,7 @@ impl LockCommand {
             | LockCommand::Promote { key, .. }
             | LockCommand::Queue { key, .. }
             | LockCommand::History(HistoryArgs { key, .. })
-            | LockCommand::Force { key } => slice::from_ref(key),
+            | LockCommand::Force { key, .. } => slice::from_ref(key),
             LockCommand::AcquireAll(args) => &args.keys,
             LockCommand::ReleaseAll { keys, .. } => keys,
             LockCommand::List(_)

@@ -1,0 +1,73 @@
+//! `lockgate locks force --owner` and `--match`: lists the holds, asks, and ends those that are still the same.
+
+use std::io::{self, Write};
+
+use super::listing::{ListedLock, LockPrinter, OutputFormat, table_cell};
+use super::record::LockRecord;
+use crate::cli::args::LockFilter;
+use crate::cli::output::{CliResult, fail, print, usage_error};
+
+/// Where the holds are: on the upstream, or behind a node.
+pub(super) trait HoldSource {
+    /// Whether its list has waiters and clients.
+    const IS_NODE: bool;
+
+    /// One entry for each holder of each matching lock.
+    fn list_holds(&mut self, filter: &LockFilter) -> CliResult<Vec<ListedLock>>;
+
+    /// The owner as a list shows it.
+    fn shown_owner(&self, hold: &LockRecord) -> Vec<u8>;
+
+    /// Ends `hold`, in one step with the check that it still has its owner and fence. Returns whether it did.
+    fn force_hold(&mut self, hold: &LockRecord) -> CliResult<bool>;
+}
+
+/// Frees nothing unless the list is complete, and stops at the first error.
+pub(super) fn force_matching<S: HoldSource>(source: &mut S, filter: &LockFilter, is_confirmed: bool) -> CliResult {
+    if [&filter.owner, &filter.pattern].into_iter().flatten().any(String::is_empty) {
+        return Err(usage_error(
+            "--owner or --match is empty, perhaps from an unset variable; name an owner or a pattern",
+        ));
+    }
+    let mut holds = source.list_holds(filter)?;
+    if holds.is_empty() {
+        let hint = if filter.owner.is_some() { "; --owner takes a whole name, as 'locks list' shows it" } else { "" };
+        return print(&format!("no held lock matches{hint}\n"));
+    }
+    holds.sort_by(|one, other| one.record.key.cmp(&other.record.key));
+    LockPrinter::new(OutputFormat::Table, S::IS_NODE).print_all(|visit| {
+        holds.iter().try_for_each(|hold| {
+            let record = LockRecord { owner: source.shown_owner(&hold.record), ..hold.record.clone() };
+            visit(ListedLock { record, ..hold.clone() }).map_err(fail)
+        })
+    })?;
+    if !is_confirmed {
+        confirm(holds.len())?;
+    }
+    for (index, ListedLock { record, .. }) in holds.iter().enumerate() {
+        let is_freed = source.force_hold(record).map_err(|_| {
+            fail(format!("stopped with {} of {} locks left; run the command again", holds.len() - index, holds.len()))
+        })?;
+        let owner = table_cell(&source.shown_owner(record));
+        let outcome = match is_freed {
+            true => format!("freed; {owner} held it"),
+            false => format!("skipped; the listed hold of {owner} has ended"),
+        };
+        print(&format!("{}: {outcome}\n", table_cell(&record.key)))?;
+    }
+    Ok(())
+}
+
+fn confirm(count: usize) -> CliResult {
+    let locks = if count == 1 { "this lock".to_owned() } else { format!("these {count} locks") };
+    let _ = write!(io::stderr(), "Freeing a lock does not stop its holder. Free {locks}? [y/N] ");
+    let mut answer = String::new();
+    if !matches!(io::stdin().read_line(&mut answer), Ok(1..)) {
+        let _ = writeln!(io::stderr());
+        return Err(fail("nothing was freed, because there was no answer; in a script, add --yes"));
+    }
+    match answer.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(fail("nothing was freed")),
+    }
+}
