@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, ValueEnum};
 
+use super::point_in_time::PointInTime;
 use lockgate_config::units;
 use lockgate_core::mode::LIMIT_MAX;
 
@@ -78,7 +79,7 @@ pub(super) enum CliCommand {
         #[command(flatten)]
         connect: ConnectArgs,
     },
-    /// List, free, freeze, export and import locks
+    /// List, profile, free, freeze, export and import locks
     Locks {
         /// Go through this Lockgate instead of the upstream; repeat it or use commas for several nodes
         #[arg(long, global = true, value_name = "URL", display_order = 50)]
@@ -247,17 +248,20 @@ pub(super) enum LocksCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Show a lock's latest events on all nodes, newest first; needs a running Lockgate
-    History {
-        /// The lock
-        key: String,
-        /// The maximum number of events
-        #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Show which kinds of lock cost the most waiting, on all nodes; needs a running Lockgate
+    Profile {
+        /// What to rank by
+        #[arg(long, value_name = "FIGURE", value_enum, default_value_t)]
+        by: ProfileOrder,
+        /// The maximum number of kinds
+        #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
         count: u32,
-        /// Print the events as JSON
+        /// Print the profile as JSON, with the ten busiest keys of each kind
         #[arg(long)]
         json: bool,
     },
+    /// Show the latest events of a lock, or search those of all locks, newest first; needs a running Lockgate
+    History(HistoryOptions),
     /// Force-release locks; each goes to its next waiter
     ///
     /// With --owner or --match, it lists the locks and asks first, and frees none that has changed hands since it was listed.
@@ -306,6 +310,40 @@ pub(super) enum LocksCommand {
         /// The file to read; "-" is standard input [default: standard input]
         file: Option<PathBuf>,
     },
+}
+
+#[derive(Clone, Copy, Default, ValueEnum)]
+pub(super) enum ProfileOrder {
+    #[default]
+    Waited,
+    Held,
+    Grants,
+    Overruns,
+}
+
+#[derive(Args)]
+pub(super) struct HistoryOptions {
+    /// The lock
+    #[arg(required_unless_present_any = ["pattern", "owner", "since", "until"], conflicts_with = "pattern")]
+    pub key: Option<String>,
+    /// Search the keys that match, as in KEYS
+    #[arg(long = "match", value_name = "GLOB")]
+    pub pattern: Option<String>,
+    /// Only events of this owner
+    #[arg(long, value_name = "OWNER")]
+    pub owner: Option<String>,
+    /// Only events from this time on: a time ago such as 2h, or a date such as '2027-01-04 22:00', in UTC unless it has an offset
+    #[arg(long, value_name = "WHEN")]
+    pub since: Option<PointInTime>,
+    /// Only events up to this time
+    #[arg(long, value_name = "WHEN")]
+    pub until: Option<PointInTime>,
+    /// The maximum number of events
+    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
+    pub count: u32,
+    /// Print the events as JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 #[derive(Args)]

@@ -18,6 +18,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Free all locks of a worker that has died", "locks force --owner worker-7 --connect redis://10.0.0.21:7379"),
     ("List some of the held locks", "locks list --match 'orders:*' --connect redis://10.0.0.21:7379"),
     ("Show who has held a lock", "locks history orders:1"),
+    ("Show who has held any order's lock in the last 12 hours", "locks history --match 'orders:*' --since 12h"),
+    ("Show which locks cost the most waiting", "locks profile"),
     ("Grant no deployment locks for two hours", "locks freeze 'deploy:*' incident-4711 --ttl 2h"),
     ("Grant them again", "locks thaw 'deploy:*'"),
     ("Run one deployment at a time, on any machine", "exec deploy --wait 10m -- ./deploy.sh"),

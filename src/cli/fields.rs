@@ -45,6 +45,7 @@ pub(super) fn map_items<'a, 'b>(map: &'a Value<'b>, name: &str) -> &'a [Value<'b
 pub(super) fn reply_to_json(value: &Value<'_>) -> serde_json::Value {
     match value {
         Value::Integer(number) => (*number).into(),
+        Value::Double(digits) => lossy_text(digits).parse::<f64>().ok().into(),
         Value::Array(items) => items.iter().map(reply_to_json).collect(),
         Value::Map(pairs) => {
             pairs.iter().filter_map(|(name, value)| Some((name.as_str()?, reply_to_json(value)))).collect()
@@ -65,6 +66,15 @@ impl ClientIdentity {
     pub(super) fn from_map(map: &Value<'_>) -> Self {
         let [address, name, user] = ["client", "client_name", "user"].map(|field| map_bytes(map, field));
         ClientIdentity { address, name, user }
+    }
+
+    /// The client of the other holder in an `overlap` event.
+    pub(super) fn of_other_holder(event: &Value<'_>) -> Self {
+        ClientIdentity {
+            address: map_bytes(event, "other_client"),
+            name: map_bytes(event, "other_client_name"),
+            user: None,
+        }
     }
 
     /// Such as `billing (app@10.0.0.7:51234)`; not escaped. The user `default` is left out, because it identifies nobody.

@@ -43,7 +43,7 @@ fn add_config_flags(command: Command, parents: &[&str], flags: &[Arg]) -> Comman
 fn has_effect(flag: &str, subcommand: &[&str]) -> bool {
     let flags: &[&str] = match subcommand {
         ["serve" | "config", ..] => return true,
-        ["exec" | "bench" | "top" | "status"] | ["locks", "history"] => &["config", "listen"],
+        ["exec" | "bench" | "top" | "status"] | ["locks", "history" | "profile"] => &["config", "listen"],
         ["ping"] => &["config", "listen", "upstream"],
         ["learn"] => &["config", "listen", "fair"],
         ["locks", "import"] => &["config", "upstream"],

@@ -19,6 +19,8 @@ mod locks;
 mod man;
 mod output;
 mod ping;
+mod point_in_time;
+mod profile;
 mod rules;
 mod snapshot;
 mod status;

@@ -213,7 +213,7 @@ pub(super) fn fetch_snapshot(
 }
 
 /// Runs a command that returns an array. Returns its parsed items, or none and the node's error.
-fn fetch_list<T>(
+pub(super) fn fetch_list<T>(
     client: &mut BlockingClient,
     args: &[&[u8]],
     parse: impl Fn(&Value<'_>) -> T,

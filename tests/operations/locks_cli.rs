@@ -1,6 +1,7 @@
 //! `lockgate locks`, which works on the upstream directly, without a running Lockgate.
 
 mod bulk_force;
+mod profile;
 mod through_node;
 
 use lockgate_testkit::{Fixture, Reply};

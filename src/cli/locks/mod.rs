@@ -1,4 +1,4 @@
-//! `lockgate locks`: lists, exports, imports and force-releases locks, on the upstream or through a node, shows a lock's history, and freezes locks.
+//! `lockgate locks`: lists, exports, imports and force-releases locks, on the upstream or through a node, shows their history and profile, and freezes locks.
 
 mod bulk_force;
 mod direct;
@@ -7,6 +7,7 @@ mod history;
 mod import;
 mod listing;
 mod node;
+mod profile;
 mod record;
 
 use super::args::{ConnectArgs, LocksCommand};
@@ -21,8 +22,10 @@ use lockgate_config::{Config, ConfigSources};
 use node::NodeLocks;
 
 pub(super) fn run_locks_command(sources: &ConfigSources, connect: &ConnectArgs, command: &LocksCommand) -> CliResult {
-    use LocksCommand::{Freeze, Freezes, History, Thaw};
-    if !connect.connect.is_empty() || matches!(command, History { .. } | Freeze { .. } | Thaw { .. } | Freezes { .. }) {
+    use LocksCommand::{Freeze, Freezes, History, Profile, Thaw};
+    if !connect.connect.is_empty()
+        || matches!(command, History(_) | Profile { .. } | Freeze { .. } | Thaw { .. } | Freezes { .. })
+    {
         return run_through_node(sources, connect, command);
     }
     let loaded = load_config(sources)?;
@@ -92,6 +95,7 @@ fn run_through_node(sources: &ConfigSources, connect: &ConnectArgs, command: &Lo
             bulk_force::force_matching(&mut node, filter, *yes)
         }
         LocksCommand::Force { keys, .. } => node.force(keys),
-        LocksCommand::History { key, count, json } => history::print_history(&mut node, key.as_bytes(), *count, *json),
+        LocksCommand::History(options) => history::print_history(&mut node, options),
+        LocksCommand::Profile { by, count, json } => profile::print_profile(&mut node, *by, *count, *json),
     }
 }

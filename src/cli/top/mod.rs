@@ -1,5 +1,6 @@
 //! `lockgate top`: a live view of the locks of a running Lockgate. Without a terminal, it prints one table.
 
+mod profile;
 mod view;
 
 use std::io::{self, IsTerminal};
@@ -79,12 +80,12 @@ fn run_live_view(
             && let Event::Key(key) = event::read()?
             && key.kind != KeyEventKind::Release
         {
-            let before = view.selected_lock_key();
+            let before = (view.selected_lock_key(), view.profile_order());
             let is_ctrl_c = key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL);
             if is_ctrl_c || view.handle_key_press(key.code) {
                 return Ok(());
             }
-            if view.selected_lock_key() != before {
+            if (view.selected_lock_key(), view.profile_order()) != before {
                 refresh_at = Instant::now();
             }
         }
@@ -107,6 +108,9 @@ fn refresh_top_view(
         }
     };
     let snapshot = fetch_snapshot(&mut open, view.selected_lock_key().as_deref(), scan)?;
+    if let Some(profile) = view.profile.as_mut().filter(|_| !snapshot.is_outage()) {
+        profile.refresh(&mut open)?;
+    }
     *client = Some(open);
     let Snapshot { grant_count, uptime_s, .. } = view.snapshot;
     let seconds = snapshot.uptime_s.saturating_sub(uptime_s);

@@ -10,6 +10,7 @@ use ratatui::style::{Style, Stylize};
 use ratatui::text::Line;
 use ratatui::widgets::{Block, Paragraph, Row, Table, TableState};
 
+use super::profile::ProfileView;
 use crate::cli::snapshot::{LockRow, Snapshot, WaitEdge};
 use crate::cli::table::{escape_truncated, format_duration_ms, now_ms};
 use lockgate_core::text::escape;
@@ -38,6 +39,8 @@ pub(super) struct TopView {
     is_editing_filter: bool,
     /// Show the wait-for graph instead of the lock table.
     shows_wait_graph: bool,
+    /// Shown instead of the locks while it is set.
+    pub profile: Option<ProfileView>,
     selected_row: usize,
     /// The error of the last refresh, if it failed.
     pub refresh_error: Option<String>,
@@ -51,6 +54,13 @@ impl TopView {
 
     /// Handles a key press. Returns `true` to quit.
     pub(super) fn handle_key_press(&mut self, key: KeyCode) -> bool {
+        if let Some(profile) = &mut self.profile {
+            match key {
+                KeyCode::Char('p') | KeyCode::Esc => self.profile = None,
+                key => profile.handle_key_press(key),
+            }
+            return key == KeyCode::Char('q');
+        }
         match key {
             KeyCode::Char(letter) if self.is_editing_filter => self.filter.push(letter),
             KeyCode::Backspace if self.is_editing_filter => drop(self.filter.pop()),
@@ -59,6 +69,7 @@ impl TopView {
             KeyCode::Char('q') => return true,
             KeyCode::Char('/') => self.is_editing_filter = true,
             KeyCode::Char('s') => self.sort_order_index = (self.sort_order_index + 1) % LOCK_SORT_ORDERS.len(),
+            KeyCode::Char('p') => self.profile = Some(ProfileView::default()),
             KeyCode::Char('b') => self.shows_wait_graph = !self.shows_wait_graph,
             KeyCode::Down | KeyCode::Char('j') => self.selected_row += 1,
             KeyCode::Up | KeyCode::Char('k') => self.selected_row = self.selected_row.saturating_sub(1),
@@ -87,23 +98,33 @@ impl TopView {
         self.visible_locks().get(self.selected_row).map(|lock| lock.key.clone())
     }
 
+    /// What the profile is ranked by, while it is shown.
+    pub(super) fn profile_order(&self) -> Option<&'static str> {
+        self.profile.as_ref().map(|profile| profile.order.name())
+    }
+
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
         let freeze_lines = self.freeze_lines();
-        let queue_height = if self.shows_wait_graph { 0 } else { 9 };
+        let queue_height = if self.shows_wait_graph || self.profile.is_some() { 0 } else { 9 };
         let heights = [Length(4), Length(freeze_lines.len() as u16), Min(5), Length(queue_height), Length(1)];
         let [head, freezes, body, queue, footer] = Layout::vertical(heights).areas(frame.area());
         frame.render_widget(Paragraph::new(self.header_lines()), head);
         frame.render_widget(Paragraph::new(freeze_lines), freezes);
-        if self.shows_wait_graph {
+        if let Some(profile) = &self.profile {
+            profile.draw(frame, body);
+        } else if self.shows_wait_graph {
             self.draw_wait_graph(frame, body);
         } else {
             self.draw_locks(frame, body);
             self.draw_queue(frame, queue);
         }
         let keys = match (self.is_editing_filter, self.filter.is_empty()) {
+            _ if self.profile.is_some() => "q quit   p locks   s sort   ↑↓ select".to_owned(),
             (true, _) => format!("filter: {}_   Enter keeps it, Esc clears it", self.filter),
-            (false, true) => "q quit   / filter   s sort   b who blocks whom   ↑↓ select".to_owned(),
-            (false, false) => format!("filter: {}   Esc clears it   s sort   b who blocks whom   q quit", self.filter),
+            (false, true) => "q quit   / filter   s sort   b who blocks whom   p profile   ↑↓ select".to_owned(),
+            (false, false) => {
+                format!("filter: {}   Esc clears it   s sort   b who blocks whom   p profile   q quit", self.filter)
+            }
         };
         frame.render_widget(Paragraph::new(keys).dim(), footer);
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::process::{Command, Output};
 
-fn through(node: SocketAddr, arguments: &[&str]) -> Output {
+pub(super) fn through(node: SocketAddr, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
     command.arg("locks").args(arguments).args(["--connect", &node.to_string()]).output().unwrap()
 }

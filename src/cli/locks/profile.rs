@@ -1,0 +1,32 @@
+//! `lockgate locks profile`: what each kind of lock costs, on all nodes.
+
+use super::node::NodeLocks;
+use crate::cli::args::ProfileOrder;
+use crate::cli::client::unexpected_reply;
+use crate::cli::fields::reply_to_json;
+use crate::cli::output::{CliResult, fail, print, print_json};
+use crate::cli::profile::{PROFILE_HEADERS, ProfileRow};
+use crate::cli::table::format_table;
+use lockgate_resp::protocol::frame::{Value, decode};
+
+pub(super) fn print_profile(node: &mut NodeLocks<'_>, order: ProfileOrder, count: u32, as_json: bool) -> CliResult {
+    let reply =
+        node.call(&[b"LOCK.PROFILE", b"COUNT", count.to_string().as_bytes(), b"BY", order.name().as_bytes()])?;
+    let Ok(Value::Array(kinds)) = decode(&reply) else { return Err(fail(unexpected_reply(&reply))) };
+    if as_json {
+        return print_json(kinds.iter().map(reply_to_json).collect());
+    }
+    if kinds.is_empty() {
+        return print("no lock has been used in this database since the nodes started\n");
+    }
+    let kinds: Vec<ProfileRow> = kinds.iter().map(ProfileRow::parse).collect();
+    let rows: Vec<Vec<String>> = kinds.iter().map(table_cells).collect();
+    let figures: Vec<usize> = (1..PROFILE_HEADERS.len()).collect();
+    print(&format_table(&[&PROFILE_HEADERS[..], &["BUSIEST KEY"]].concat(), &figures, &rows))?;
+    kinds.iter().filter_map(|kind| kind.warning.as_ref()).try_for_each(|warning| print(&format!("{warning}\n")))
+}
+
+fn table_cells(kind: &ProfileRow) -> Vec<String> {
+    let busiest = kind.hottest.first().map(|(key, _)| key.clone()).unwrap_or_default();
+    kind.cells.iter().cloned().chain([busiest]).collect()
+}
