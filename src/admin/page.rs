@@ -17,7 +17,7 @@ const CSS_MIME: &str = "text/css; charset=utf-8";
 const JS_MIME: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and text of each file.
-const DASHBOARD_FILES: [(&str, &str, &str); 20] = [
+const DASHBOARD_FILES: [(&str, &str, &str); 21] = [
     ("/", HTML_MIME, include_str!("page/index.html")),
     ("/page/page.css", CSS_MIME, include_str!("page/page.css")),
     ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -31,6 +31,7 @@ const DASHBOARD_FILES: [(&str, &str, &str); 20] = [
     ("/page/graph.js", JS_MIME, include_str!("page/graph.js")),
     ("/page/holds.js", JS_MIME, include_str!("page/holds.js")),
     ("/page/model.js", JS_MIME, include_str!("page/model.js")),
+    ("/page/names.js", JS_MIME, include_str!("page/names.js")),
     ("/page/panels.js", JS_MIME, include_str!("page/panels.js")),
     ("/page/route.js", JS_MIME, include_str!("page/route.js")),
     ("/page/tiles.js", JS_MIME, include_str!("page/tiles.js")),

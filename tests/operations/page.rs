@@ -50,6 +50,11 @@ fn the_holders_of_a_counted_lock_and_its_permits_are_shown() {
 }
 
 #[test]
+fn pods_are_told_apart_a_running_wait_is_shown_and_a_phone_starts_with_the_locks() {
+    run_scenario("pods");
+}
+
+#[test]
 fn a_change_is_seen_within_half_a_second() {
     run_scenario("quick");
 }

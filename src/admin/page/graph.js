@@ -1,6 +1,7 @@
 // Who waits for whom, drawn: holders on the right, those who wait to their left. What runs in a circle is red.
 
 import { h, idOf, plural, shown, svg, ticking } from './dom.js';
+import { distinctLabels } from './names.js';
 
 /** Waits that are drawn, the longest first; all of them stand in the list below, up to LISTED_MAX. */
 const DRAWN_MAX = 40;
@@ -100,6 +101,8 @@ export function draw(place, edges) {
   drawing.style.maxWidth = `${width}px`;
   drawing.setAttribute('aria-label', `${plural(edges.length, 'wait')}, listed below`);
   drawing.append(arrow('arrow'), arrow('arrow-red'));
+  const ownerLabels = distinctLabels(nodes.filter((node) => !node.id.startsWith('more ')).map((node) => node.text), 17);
+  const keyLabels = distinctLabels(links.map((link) => link.resource), 16);
   const named = new Set();
   const names = [];
   for (const link of links) {
@@ -109,14 +112,14 @@ export function draw(place, edges) {
     const name = `${link.resource} ${link.to.id}`;
     if (named.has(name)) continue;
     named.add(name);
-    names.push(svg('text', { x: at[0], y: at[1], class: 'edge-name' }, cut(link.resource, 16), svg('title', {}, link.resource)));
+    names.push(svg('text', { x: at[0], y: at[1], class: 'edge-name' }, keyLabels.get(link.resource), svg('title', {}, link.resource)));
   }
   for (const node of nodes) {
     const isRed = node.to.some((link) => link.inCircle);
     const kind = isRed ? 'owner circle' : node.to.length ? 'owner waits' : 'owner holds';
     drawing.append(svg('g', { class: kind, transform: `translate(${x(node)} ${y(node)})` },
       svg('rect', { width: BOX.width, height: BOX.height, rx: 8 }),
-      svg('text', { x: BOX.width / 2, y: BOX.height / 2 + 4 }, cut(node.text, 17)),
+      svg('text', { x: BOX.width / 2, y: BOX.height / 2 + 4 }, ownerLabels.get(node.text) ?? node.text),
       svg('title', {}, node.text)));
   }
   drawing.append(...names);
@@ -154,5 +157,3 @@ function arrow(id) {
   return svg('marker', { id, viewBox: '0 0 8 8', refX: 4, refY: 4, markerWidth: 7, markerHeight: 7, orient: 'auto' },
     svg('path', { d: 'M0 0 8 4 0 8z' }));
 }
-
-const cut = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);

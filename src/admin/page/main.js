@@ -117,7 +117,7 @@ async function looks() {
   const [stats, queues, graph, deadlocks] = await Promise.all([
     api.get('/api/stats'), api.get(`/api/queue-status?show=${state.outage ? 0 : QUEUES_SHOWN}`), api.get('/api/graph'), api.get('/api/deadlocks'),
   ]);
-  Object.assign(state, { stats, queues, deadlocks });
+  Object.assign(state, { stats, queues, graph, deadlocks });
   if (!state.outage) state.locks.waited(queues.queues, state.db);
   panels.queues(queues, Boolean(state.outage), (queue) => detail.visit(queue.key, queue.db), ({ key, db }) => (db === state.db ? state.locks.byId.get(idOf(key)) : undefined));
   say($('graph-count'), state.outage ? 'this node only' : graph.length ? plural(graph.length, 'wait') : '');

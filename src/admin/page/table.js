@@ -1,6 +1,7 @@
 // The list of locks. However many there are, only the rows that can be seen exist; they are used again as the list is scrolled.
 
 import { $, h, say, shown, ticking } from './dom.js';
+import { sayWithEnd } from './names.js';
 
 const ROW = 44;
 const SPARE = 6;
@@ -101,9 +102,9 @@ export class Table {
     }
     element.classList.toggle('chosen', number === this.at);
     element.setAttribute('aria-selected', number === this.at);
-    say(cells.key, lock.text);
+    sayWithEnd(cells.key, lock.text);
     cells.key.title = lock.text;
-    say(cells.ownerName, lock.ownerText);
+    sayWithEnd(cells.ownerName, lock.ownerText);
     cells.ownerName.title = `Only locks of ${lock.ownerText}`;
     say(cells.client, [lock.otherOwners ? `and ${lock.otherOwners} more` : '', lock.clientText].filter(Boolean).join(' · '));
     cells.client.title = lock.clientText;

@@ -1,7 +1,7 @@
 // The summary tiles. Each says whose figure it shows, and shows a figure that cannot be known as unknown.
 
 import { compact } from './charts.js';
-import { $, plural, say, shown, time } from './dom.js';
+import { $, plural, say, shown, ticking, time } from './dom.js';
 
 /** The most deadlocks that the API lists. */
 const DEADLOCKS_MAX = 100;
@@ -27,8 +27,9 @@ export function showTiles(state) {
   showLocks(state);
   if (!state.stats) return;
   showWaiters(state);
+  showLongestWait(state);
   showDeadlocks(state);
-  showOwnFigures(state);
+  showRate(state);
 }
 
 function showLocks({ locks, isListed, listError, outage }) {
@@ -52,9 +53,18 @@ function showDeadlocks({ stats, deadlocks, queues, outage }) {
   return setTile('deadlocks', `${deadlocks.length}${isPartial ? '+' : ''}`, latest, deadlocks.length > 0);
 }
 
-function showOwnFigures({ stats, rate }) {
-  const waits = stats.wait_ms;
+/** The waits that are still going on. A percentile has only those that have ended, so it stays low while a lock is stuck. */
+function showLongestWait({ stats, queues, graph, outage }) {
+  const ended = stats.wait_ms.count ? `past waits here: p95 ${time(stats.wait_ms.p95)}` : 'no past waits here';
+  const note = stats.timeouts ? `${compact(stats.timeouts)} timed out · ${ended}` : ended;
+  const waits = [...graph, ...queues.queues.flatMap((queue) => queue.next ?? [])].map(({ waited }) => waited ?? 0);
+  const isPartial = queues.silent_nodes.length > 0 || queues.queues.some(({ next, waiters }) => !next || next.length < waiters);
+  const longest = waits.reduce((most, waited) => Math.max(most, waited), 0);
+  if (outage) setTile('wait', UNKNOWN, note);
+  else if (!waits.length && !isPartial) setTile('wait', 'none', note);
+  else setTile('wait', `${longest < 1000 ? time(longest) : ticking(longest)}${isPartial ? '+' : ''}`, note);
+}
+
+function showRate({ stats, rate }) {
   setTile('rate', rate === undefined ? '–' : compact(rate), `${compact(stats.successful_acquires)} total · ${compact(stats.refused)} refused`);
-  if (waits.count) setTile('wait', time(waits.p95), `p50 ${time(waits.p50)} · ${compact(stats.timeouts)} timed out`);
-  else setTile('wait', '–', 'no completed waits');
 }

@@ -117,6 +117,29 @@ const stories = {
     await isSafe(page);
   },
 
+  /** Pods whose names differ only at the end wait for a lock, on a wide screen and on a phone. */
+  async pods() {
+    const pods = ['x2k4q', 'x2k9z', 'm7w1c', 'b5n8d'].map((suffix) => `billing-api-7d9f8c6b5-${suffix}`);
+    const wait = (key, owner) => redis.duplicate().on('error', () => {}).call('LOCK.ACQUIRE', key, owner, 'WAIT', 300_000).catch(() => {});
+    await redis.call('LOCK.ACQUIRE', 'quick', 'ann', 'WAIT', 1000);
+    for (const at of [0, 1]) {
+      await redis.call('LOCK.ACQUIRE', `invoices:customer:204${at}`, pods[at], 'TTL', 600_000);
+      wait(`invoices:customer:204${at}`, pods[at + 2]);
+    }
+    const page = await open();
+    const labels = (selector) => `new Set([...document.querySelectorAll('.waits ${selector}')].map((text) => text.firstChild.data))`;
+    await page.until('each pod has its own label', `${JSON.stringify(pods)}.every((pod) => [...${labels('.owner text')}].some((label) => label.endsWith(pod.slice(-5))))`);
+    await page.until('and so has each key', `${labels('.edge-name')}.size === 2`);
+    const names = [1, 2, 3].flatMap((pod) => [1, 2].map((thread) => `billing-api-7d9f8c6b5-pod${pod}:worker-thread-${thread}:😀`));
+    const shortened = await page.run(`import('/page/names.js').then(({ distinctLabels }) => [...distinctLabels(${JSON.stringify(names)}, 17).values()])`);
+    shortened.forEach((label, at) => assert.match(label, new RegExp(`^(?=.{1,17}$)bill.*${Math.floor(at / 2) + 1}.*${(at % 2) + 1}`, 'u')));
+    await page.until('the tile shows the wait that goes on', '/^[1-9]\\d* s$/.test(document.getElementById("t-wait").textContent)');
+    await inspect(page, 'pods', { height: 960 });
+    await inspect(page, 'pods-phone', { width: 390, height: 664 });
+    await page.until('two locks are on the first screen', `${rows('row.getBoundingClientRect().bottom <= 664')}.length >= 2`);
+    await isSafe(page);
+  },
+
   /** A freeze is begun and ended with the token, and its reason stays text. */
   async freeze() {
     const reason = '<img src=x onerror="window.wasHere=1">';
