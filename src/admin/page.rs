@@ -17,7 +17,7 @@ const CSS_MIME: &str = "text/css; charset=utf-8";
 const JS_MIME: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and text of each file.
-const DASHBOARD_FILES: [(&str, &str, &str); 21] = [
+const DASHBOARD_FILES: [(&str, &str, &str); 23] = [
     ("/", HTML_MIME, include_str!("page/index.html")),
     ("/page/page.css", CSS_MIME, include_str!("page/page.css")),
     ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -29,10 +29,12 @@ const DASHBOARD_FILES: [(&str, &str, &str); 21] = [
     ("/page/dom.js", JS_MIME, include_str!("page/dom.js")),
     ("/page/freezes.js", JS_MIME, include_str!("page/freezes.js")),
     ("/page/graph.js", JS_MIME, include_str!("page/graph.js")),
+    ("/page/history.js", JS_MIME, include_str!("page/history.js")),
     ("/page/holds.js", JS_MIME, include_str!("page/holds.js")),
     ("/page/model.js", JS_MIME, include_str!("page/model.js")),
     ("/page/names.js", JS_MIME, include_str!("page/names.js")),
     ("/page/panels.js", JS_MIME, include_str!("page/panels.js")),
+    ("/page/profile.js", JS_MIME, include_str!("page/profile.js")),
     ("/page/route.js", JS_MIME, include_str!("page/route.js")),
     ("/page/tiles.js", JS_MIME, include_str!("page/tiles.js")),
     ("/page/timeline.js", JS_MIME, include_str!("page/timeline.js")),

@@ -55,6 +55,11 @@ fn pods_are_told_apart_a_running_wait_is_shown_and_a_phone_starts_with_the_locks
 }
 
 #[test]
+fn a_kind_leads_to_the_history_of_a_free_key_and_a_search_finds_an_overlap() {
+    run_scenario("profile");
+}
+
+#[test]
 fn a_change_is_seen_within_half_a_second() {
     run_scenario("quick");
 }

@@ -6,8 +6,10 @@ import { Detail, askToken } from './detail.js';
 import { $, idOf, plural, say, shown, toast } from './dom.js';
 import { askToFreeze, showFreezes } from './freezes.js';
 import { draw as drawGraph } from './graph.js';
+import { HistorySearch } from './history.js';
 import { Locks } from './model.js';
 import * as panels from './panels.js';
+import { Profile } from './profile.js';
 import { lockInQuery } from './route.js';
 import { Table } from './table.js';
 import { showTiles } from './tiles.js';
@@ -23,6 +25,8 @@ const OVERDUE_MAX = 20;
 const state = { db: Number($('db').value), locks: new Locks(), view: { search: '', owner: '', which: 'all', sort: 'waiters', down: true }, nodes: null };
 const charts = new Charts();
 const detail = new Detail(() => looksSoon());
+const profile = new Profile((key, db) => detail.visit(key, db));
+const historySearch = new HistorySearch(() => state.db, (key, db) => detail.visit(key, db));
 const table = new Table({
   onOpen: (lock) => detail.visit(lock.key, state.db),
   onSort: (by) => { Object.assign(state.view, { sort: by, down: state.view.sort === by ? !state.view.down : !['key', 'owner', 'node'].includes(by) }); show(); },
@@ -45,7 +49,8 @@ function show() {
     const all = locks.byId.size;
     say($('locks-count'), state.listError ? 'unknown' : found.length === all ? plural(all, 'lock') : `${found.length.toLocaleString('en')} of ${plural(all, 'lock')}`);
     $('empty').hidden = found.length > 0;
-    const none = all ? 'No matching locks.' : 'No locks are held. Try: lockgate exec demo -- sleep 60';
+    $('to-history').hidden = found.length > 0 || !view.search;
+    const none = all || view.search ? 'No held lock matches.' : 'No locks are held. Try: lockgate exec demo -- sleep 60';
     if (!found.length) say($('empty'), state.listError ? '' : state.isListed ? none : 'Loading …');
     $('stale').hidden = !state.listError;
     say($('stale'), state.listError ? `This list may be incomplete or out of date: ${state.listError}` : '');
@@ -127,6 +132,7 @@ async function looks() {
 }
 
 async function looksAtRest() {
+  profile.load(state.db);
   const [nodes, latency] = await Promise.all([api.get('/api/cluster/nodes'), api.get('/api/latency')]);
   state.nodes = nodes;
   panels.nodes(nodes);
@@ -250,10 +256,13 @@ function wire() {
     state.db = Math.max(0, Number.parseInt(event.target.value, 10) || 0);
     state.locks = new Locks();
     state.isListed = false;
+    profile.load(state.db);
+    historySearch.clear();
     state.listNow?.();
     show();
     looksSoon();
   });
+  $('to-history').addEventListener('click', () => historySearch.searchKeys(state.view.search));
   const chips = [...document.querySelectorAll('[data-which]')];
   for (const chip of chips) {
     chip.addEventListener('click', () => {

@@ -7,7 +7,7 @@ import { $, bytes, clockTime, h, plural, say, shown, ticking, time } from './dom
 const NEXT_MAX = 6;
 
 /** Replaces what a place shows, unless somebody is at a button of it or it would be the same. */
-function put(place, signature, make) {
+export function put(place, signature, make) {
   const text = JSON.stringify(signature);
   if (place.dataset.shown === text) return;
   const at = place.contains(document.activeElement) ? document.activeElement.dataset.at : undefined;

@@ -4,8 +4,12 @@ import { clientShown, clockTime, h, shown, time } from './dom.js';
 
 export const EVENTS_SHOWN = 50;
 
-/** Events whose `ms` is the time spent in the queue. For the others it is the time held. */
+/** Events whose `ms` is the time spent in the queue. */
 const WAIT_EVENTS = new Set(['acquired', 'timeout', 'cancelled']);
+/** Events whose `ms` is the time since the lease ended. For the others it is the time held. */
+const LATE_EVENTS = new Set(['overrun', 'overlap']);
+
+const HOW_TO_KEEP_MORE = 'To keep more, raise history.memory, or set audit.file, which also lasts through a restart.';
 
 /** The entries that say that the history is incomplete. */
 const NOTICES = new Map([
@@ -13,29 +17,42 @@ const NOTICES = new Map([
   ['history_missing', ({ node }) => `The events of node ${shown(node)} are missing: it did not answer, or keeps no history.`],
 ]);
 
-/** `since` is the time from which the history is complete, if that is known. */
-export function timeline(entries, since) {
+/** `since` is the time from which the history is complete, if that is known. With `onOpen`, each event has its key as a button that calls it. */
+export function timeline(entries, since, onOpen) {
   const events = entries.filter(({ event }) => !NOTICES.has(event));
   const notes = entries.filter(({ event }) => NOTICES.has(event)).map((notice) => NOTICES.get(notice.event)(notice));
   if (events.length >= EVENTS_SHOWN) notes.push(`These are the latest ${EVENTS_SHOWN} events. "lockgate locks history --count N" shows more.`);
   else if (!notes.length && since) notes.push(`The history reaches back to ${clockTime(since)}.`);
+  if (events.length < EVENTS_SHOWN) notes.push(HOW_TO_KEEP_MORE);
   return h('div', {},
-    events.length ? h('ol.timeline', {}, events.map(eventShown)) : h('p.empty', {}, 'No events.'),
+    events.length ? h('ol.timeline', {}, events.map((event) => eventShown(event, onOpen))) : h('p.empty', {}, 'No events.'),
     notes.map((note) => h('p.faint', {}, note)));
 }
 
-function eventShown(entry) {
+function durationShown(event, ms) {
+  if (LATE_EVENTS.has(event)) return `${time(ms)} after its lease had ended`;
+  return `${WAIT_EVENTS.has(event) ? 'waited' : 'held'} ${time(ms)}`;
+}
+
+function otherHolderShown({ other_owner: owner, other_client: client, other_client_name: name }) {
+  const origin = clientShown({ client, client_name: name });
+  return h('p.bad', {}, 'while ', h('bdi', {}, shown(owner) || 'another owner'), origin ? [' from ', h('bdi', {}, origin)] : null, ' had the lock');
+}
+
+function eventShown(entry, onOpen) {
   const { at, event, owner, fence, node, ms } = entry;
   const client = clientShown(entry);
   const details = [
-    ms === null ? '' : `${WAIT_EVENTS.has(event) ? 'waited' : 'held'} ${time(ms)}`,
+    ms === null ? '' : durationShown(event, ms),
     client && `${event === 'forced' || event === 'transferred' ? 'by' : 'from'} ${client}`,
     node && `on ${shown(node)}`,
     fence && `fence ${fence}`,
   ];
   const iso = new Date(at).toISOString();
+  const key = onOpen ? [h('button.link.key', { type: 'button', click: () => onOpen(entry.key) }, h('bdi', {}, shown(entry.key))), ' '] : null;
   return h('li', { 'data-event': event },
     h('time', { datetime: iso, title: iso }, clockTime(at)),
-    h('p', {}, h('b', {}, shown(event)), ' ', h('bdi', {}, shown(owner))),
+    h('p', {}, key, h('b', {}, shown(event)), ' ', h('bdi', {}, shown(owner))),
+    event === 'overlap' ? otherHolderShown(entry) : null,
     h('p.faint', {}, details.filter(Boolean).map((text, index) => [index ? ' · ' : '', h('bdi', {}, text)])));
 }

@@ -23,7 +23,8 @@ async function isSafe(page) {
   assert.deepEqual(page.dialogs, []);
   assert.equal(await page.run('document.querySelectorAll("main img, main script, main iframe").length'), 0);
   assert.equal(await page.run('window.wasHere'), undefined);
-  assert.deepEqual(page.requests.filter((url) => !url.startsWith(`http://${admin}/`)), []);
+  // The icon of a date field is Chromium's own. The page's policy forbids such URLs, so one of the page would be a complaint.
+  assert.deepEqual(page.requests.filter((url) => !url.startsWith(`http://${admin}/`) && !url.startsWith('data:image/svg+xml;')), []);
 }
 
 const shows = (id, text) => `document.getElementById('${id}').innerText.includes(${JSON.stringify(text)})`;
@@ -138,6 +139,43 @@ const stories = {
     await inspect(page, 'pods-phone', { width: 390, height: 664 });
     await page.until('two locks are on the first screen', `${rows('row.getBoundingClientRect().bottom <= 664')}.length >= 2`);
     await isSafe(page);
+  },
+
+  /** From a kind of lock to the history of a free key, and a search that finds an overlap. */
+  async profile() {
+    const [markup, bob] = ['<img src=x onerror="window.wasHere=1">', redis.duplicate()];
+    await bob.client('SETNAME', 'shop');
+    for (const key of ['orders:1001', 'orders:1002', 'orders:1002', markup]) {
+      await redis.call('LOCK.ACQUIRE', key, 'ann');
+      await redis.call('LOCK.RELEASE', key, 'ann');
+    }
+    await redis.call('LOCK.ACQUIRE', 'report', 'ann', 'TTL', 50);
+    await bob.call('LOCK.ACQUIRE', 'report', markup, 'TTL', 600_000, 'WAIT', 60_000);
+    await redis.call('LOCK.RELEASE', 'report', 'ann');
+    const page = await open();
+    await page.until('the overlap is warned of', shows('profile', '1 hold went on beside the next holder'));
+    await page.click('[data-by=grants]');
+    await page.until('the busiest kind is first', 'document.querySelector(".kind").textContent.startsWith("orders:")');
+    await page.click('.kind');
+    await page.until('it opens to its keys', 'document.querySelector(".busiest li").textContent === "orders:10022 grants"');
+    await page.click('.busiest .link');
+    await page.until('a free key has its timeline', ['released ann', 'reaches back to', 'audit.file'].map((text) => shows('history', text)).join(' && '));
+    await page.press('Escape');
+    await page.until('it is closed', 'location.search === ""');
+    await page.type('#search', 'orders:1001');
+    await page.until('the history is offered', '!document.getElementById("to-history").hidden');
+    await page.click('#to-history');
+    await page.until('it has the free key', shows('history-results', 'orders:1001 released ann'));
+    await page.type('#history-form [name=match]', '*');
+    await page.type('#history-form [name=owner]', 'ann');
+    await page.press('Enter');
+    await page.until('the overlap has both holders', ['report overlap ann', `while ${markup} from shop (127.0.0.1:`, 'reaches back to'].map((text) => shows('history-results', text)).join(' && '));
+    await inspect(page, 'profile');
+    await inspect(page, 'profile-phone', { width: 390 });
+    await isSafe(page);
+    await page.run('document.querySelector("#history-form [name=until]").value = "2020-01-01T00:00"');
+    await page.click('#history-form [type=submit]');
+    await page.until('nothing is that old', shows('history-results', 'No events'));
   },
 
   /** A freeze is begun and ended with the token, and its reason stays text. */

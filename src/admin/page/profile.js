@@ -1,0 +1,91 @@
+// What each kind of lock costs, on all nodes. A kind opens to its busiest keys, and a key to its history.
+
+import * as api from './api.js';
+import { $, h, idOf, plural, shown, time } from './dom.js';
+import { put } from './panels.js';
+
+const KINDS_SHOWN = 20;
+
+const number = (count) => count.toLocaleString('en');
+
+/** The title, field and format of each figure. */
+const COLUMNS = [
+  ['Grants', 'grants', number], ['Contended', 'contended', number], ['Refused', 'refused', number], ['Timeouts', 'timeouts', number],
+  ['Waited', 'waited', time], ['Wait, p99', 'wait_p99', time], ['Held', 'held', time], ['Hold, p99', 'hold_p99', time],
+  ['Overruns', 'overruns', number], ['Overlaps', 'overlaps', number],
+];
+
+export class Profile {
+  /** `onOpen` is called with a key and its database. */
+  constructor(onOpen) {
+    this.onOpen = onOpen;
+    this.order = 'waited';
+    this.expanded = new Set();
+    const chips = [...document.querySelectorAll('[data-by]')];
+    for (const chip of chips) {
+      chip.addEventListener('click', () => {
+        this.order = chip.dataset.by;
+        chips.forEach((other) => other.setAttribute('aria-pressed', other === chip));
+        this.load(this.db);
+      });
+    }
+  }
+
+  async load(db) {
+    const path = `/api/profile?count=${KINDS_SHOWN}&by=${this.order}&db=${db}`;
+    // During an outage a request takes seconds, and a browser has few connections.
+    if (this.loading === path) return;
+    this.db = db;
+    this.loading = path;
+    const [{ value, reason }] = await Promise.allSettled([api.get(path)]);
+    if (this.loading !== path) return;
+    this.loading = null;
+    this.kinds = value;
+    this.error = reason?.message;
+    this.draw();
+  }
+
+  draw() {
+    put($('profile-list'), [this.db, this.order, this.kinds, this.error, [...this.expanded]], () => {
+      if (!this.kinds) return h('p.bad', {}, `The profile is unknown: ${shown(this.error)}`);
+      if (!this.kinds.length) return h('p.empty', {}, 'No lock has been used in this database since the nodes started.');
+      const titles = COLUMNS.map(([title, field]) => h(this.cellKind('th', field), { scope: 'col' }, title));
+      return h('table.profile', {},
+        h('thead', {}, h('tr', {}, h('th', { scope: 'col' }, 'Kind'), titles)),
+        h('tbody', {}, this.kinds.map((kind) => this.rows(kind))));
+    });
+  }
+
+  rows(kind) {
+    const id = idOf(kind.pattern);
+    const isExpanded = this.expanded.has(id);
+    const toggle = () => {
+      if (!this.expanded.delete(id)) this.expanded.add(id);
+      this.draw();
+    };
+    const name = h('button.link.kind', { type: 'button', 'data-at': id, 'aria-expanded': String(isExpanded), click: toggle }, h('bdi', {}, shown(kind.pattern)));
+    return [
+      h('tr', {}, h('th', { scope: 'row' }, name, leaseWarning(kind)),
+        COLUMNS.map(([, field, format]) => h(this.cellKind('td', field), {}, format(kind[field])))),
+      isExpanded && h('tr.busiest', {}, h('td', { colspan: COLUMNS.length + 1 }, this.busiestKeys(kind))),
+    ];
+  }
+
+  /** A phone has room only for the figure that the kinds are ranked by. */
+  cellKind(name, field) { return `${name}.number${field === this.order ? '' : '.optional'}`; }
+
+  busiestKeys({ hottest, hottest_grants: grants }) {
+    if (!hottest.length) return h('p.faint', {}, 'No key of this kind is known.');
+    return h('ol.line', { 'aria-label': 'Busiest keys' }, hottest.map((key, index) => h('li', {},
+      h('button.link', { type: 'button', 'data-at': `key ${idOf(key)}`, click: () => this.onOpen(key, this.db) }, h('bdi', {}, shown(key))),
+      h('span.faint', {}, plural(grants[index], 'grant')))));
+  }
+}
+
+/** The worst of what has happened to the kind's leases. */
+function leaseWarning({ overlaps, overruns, near_expiry: nearExpiry }) {
+  const warning = (level, count, problem) => h(`p.warning.${level}`, {}, `${plural(count, 'hold')} ${problem}. Lengthen the lease or renew it.`);
+  if (overlaps) return warning('bad', overlaps, 'went on beside the next holder');
+  if (overruns) return warning('warm', overruns, 'outlasted the lease');
+  return nearExpiry ? warning('warm', nearExpiry, 'used over 80 % of the lease') : null;
+}
