@@ -92,6 +92,14 @@ groups:
           summary: "Owners wait for one another in a circle; each time one call is ended"
           runbook: docs/operate/troubleshooting.md#deadlocks
 
+      # The counter without labels exists from the start, so that the first overlap of a kind is an increase too.
+      - alert: LockgateOverlap
+        expr: sum(increase(lockgate_lock_overlaps_total[10m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A holder worked past its lease while another one had the lock"
+          runbook: docs/operate/troubleshooting.md#overlapping-holders
+
       - alert: LockgateFallback
         expr: sum(increase(lockgate_fallback_events_total[10m])) > 0
         labels: { severity: warning }

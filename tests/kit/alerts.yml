@@ -222,3 +222,20 @@ tests:
       - { series: 'lockgate_nodes_format_1{instance="a"}', values: "1x8 0x30" }
     promql_expr_test:
       - { expr: 'max_over_time(ALERTS{alertname="LockgateLocksUnprotected", alertstate="firing"}[1h])', eval_time: 35m, exp_samples: [] }
+
+  - name: One overlap on any node is reported for ten minutes, and an overrun or a restart is not
+    interval: 1m
+    input_series:
+      - { series: 'lockgate_lock_overlaps_total{instance="a"}', values: "3 0x29" }
+      - { series: 'lockgate_lock_overlaps_total{instance="b"}', values: "0x5 1x24" }
+      - { series: 'lockgate_lock_overruns_total{instance="b"}', values: "0+1x30" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: LockgateOverlap, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: LockgateOverlap
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: A holder worked past its lease while another one had the lock
+              runbook: docs/operate/troubleshooting.md#overlapping-holders
+      - { eval_time: 20m, alertname: LockgateOverlap, exp_alerts: [] }

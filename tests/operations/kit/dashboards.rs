@@ -133,6 +133,9 @@ fn expectation(title: &str, legend: &str, longest_s: f64) -> (&'static str, Rang
         ("Calls that gave up waiting", _) => ("percentunit", 0.03..=0.3),
         ("Ends of locks", "expired") | ("Why clients need a link of their own", _) => ("ops", 0.0..=0.0),
         ("Ends of locks" | "Calls for a lock", _) => ("ops", 0.1..=1.0),
+        ("Waiting by kind of lock" | "Holding by kind of lock", _) => ("short", positive..=2.0),
+        ("Grants by kind of lock", _) => ("ops", 0.1..=1.0),
+        ("Leases that are too short", _) => exactly(0.0),
         ("Commands", _) => ("ops", 0.1..=1000.0),
         ("Locks held", "{{instance}}, renewed") => exactly(0.0),
         ("Locks held" | "Upstream" | "Last run" | "Persistence of the upstream", _) => exactly(1.0),
@@ -183,6 +186,12 @@ fn every_dashboard_query_and_alert_matches_a_known_load() {
         backup.env("BACKUP_SERVER", server.addr().to_string()).env("BACKUP_FOLDER", folder.path().join("backups"));
         backup.env("BACKUP_CONFIG", "/dev/null").env("BACKUP_PUSHGATEWAY", format!("http://{}", pushgateway.address));
         run(backup.env("no_proxy", "*").arg(task));
+    }
+    // A kind has series only once it was used, and a rate needs a sample from before the load.
+    for node in &nodes {
+        let mut wire = node.wire();
+        wire.acquires("k", "ann");
+        wire.releases("k", "ann");
     }
     prometheus.await_scrapes();
     let longest_s = run_load(&nodes);
