@@ -5,7 +5,6 @@ use super::entry::{Entry, Role};
 use super::ledger::{Ledger, token_hashes};
 use super::record::{KeyState, Origin, PEER_RETENTION_MS, Record};
 use super::released::ReleasedToken;
-use super::stored_names::StoredName;
 use crate::domain::{LockKey, MonotonicTime};
 use crate::value::MAX_FENCE;
 
@@ -14,7 +13,7 @@ const ENDING_MS: u64 = 1000;
 
 /// The numbers are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum LastState {
+pub(super) enum LastState {
     Ended = 0,
     Unclaimed = 1,
     Lock = 2,
@@ -24,8 +23,8 @@ enum LastState {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyHistory {
-    state: LastState,
-    number: u64,
+    pub(super) state: LastState,
+    pub(super) number: u64,
     absent_at: u64,
     released_fence: u64,
     has_released_token: bool,
@@ -97,25 +96,6 @@ fn is_ending(entry: &Entry, now: MonotonicTime) -> bool {
 /// Whether the lease was shortened and is about to run out. That counts as a release, because older data has the longer one.
 fn ends_early(entry: &Entry, now: MonotonicTime) -> bool {
     is_ending(entry, now) && !entry.is_outranked && entry.keep_until() > entry.until.max(now).plus_ms(ENDING_MS)
-}
-
-impl StoredName {
-    /// Whether the key may exist, so that a successor has to read it.
-    pub fn needs_read(&self) -> bool {
-        self.history.as_ref().is_none_or(|history| history.state != LastState::Ended)
-    }
-
-    /// How a successor records the `state` that it has read. `None` if the state that the name stands for has ended. A name `is_current`
-    /// while its node runs, and another value of the key is then a change through some other node.
-    pub fn origin_of(&self, state: KeyState<'_>, is_current: bool) -> Option<Origin> {
-        match self.history.as_ref().map(|history| (history.state, history.number)) {
-            _ if state == KeyState::Absent => None,
-            Some((LastState::Unclaimed, _)) => Some(Origin::Write),
-            _ if self.is_held_in(state) => Some(Origin::Take),
-            Some((LastState::Lock, number)) if is_current => Some(Origin::WriteToLock(number)),
-            _ => None,
-        }
-    }
 }
 
 impl Ledger {

@@ -5,10 +5,9 @@ use slab::Slab;
 
 use super::check_queue::CheckQueue;
 use super::entry::{Entry, Role, entry_bytes, index_hash};
-use super::naming::LeaseTotals;
 use super::record::{
-    KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record, RecordRules, Release, Restores,
-    SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
+    KeyState, LIBRARY_VALUE_BYTES_MAX, LeaseTotals, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record, RecordRules, Release,
+    Restores, SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
 };
 use super::redo;
 use super::released::{ReleaseLog, ReleasedToken, ReleasedTokens, fence_hash, token_hash};

@@ -30,18 +30,19 @@ pub use checks::DueCheck;
 pub use format_4::INHERITANCE_FIELDS;
 pub use history::KeyHistory;
 pub use ledger::{KnownLock, Ledger, LedgerUsage};
-pub use name_list::{ListEntry, ListState, ListStep, NameList, StepResult, WrittenList, first_free_chunk, list_expiry};
-pub use naming::{LeaseTotals, ListDetail, NAMING_AGE_MS};
+pub use name_list::{ListState, ListStep, NameList, StepResult, WrittenList, first_free_chunk, list_expiry};
+pub use naming::{ListDetail, NAMING_AGE_MS};
 pub use notes::{NOTE_BYTES, Note, NoteSet, encode_notes};
 pub use record::{
-    CounterId, KeyPolicy, KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record, RecordRules,
-    Release, Restores, SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
+    CounterId, KeyPolicy, KeyState, LIBRARY_VALUE_BYTES_MAX, LeaseTotals, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record,
+    RecordRules, Release, Restores, SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
 };
 pub use recovery::{Cutoffs, LostLease, RedoPhase, RedoStep, Trust, Verdict};
 pub use redo::Condition;
 pub use released::ReleasedTokens;
 pub use roster::{
-    HeldLeases, LeaseCount, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, STORED_CHUNKS_MAX, StoredList,
+    HeldLeases, LeaseCount, ListEntry, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, STORED_CHUNKS_MAX,
+    StoredList,
 };
 pub use round::{
     Basis, Effect, EpochFacts, Event, FenceState, LocalNode, NoteList, OpenedEpoch, Outcome, Participant, Preparation,

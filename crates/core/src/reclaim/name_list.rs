@@ -5,8 +5,8 @@
 
 use std::ops::Range;
 
-use super::naming::LeaseTotals;
-use super::roster::{HeldLeases, STORED_CHUNKS_MAX};
+use super::record::LeaseTotals;
+use super::roster::ListEntry;
 use super::stored_names::{CHUNK_BYTES, ChunkWriter, EncodedChunk};
 use crate::domain::MonotonicTime;
 
@@ -21,39 +21,6 @@ const COMPACTION_INTERVAL_MS: u64 = 2000;
 const SMALL_CHUNKS_MAX: usize = 64;
 const RETRY_MS: u64 = 100;
 const REFUSAL_RETRY_MS: u64 = 5000;
-
-/// A list's field in the roster.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ListEntry {
-    pub chunks: Range<usize>,
-    pub name_count: u64,
-    /// Rises with each change of the list.
-    pub version: u64,
-    /// Set when the node has stopped with all its names stored: their number on all masters, and the end of its leases.
-    pub sealed: Option<HeldLeases>,
-}
-
-impl ListEntry {
-    pub fn encode(&self) -> String {
-        let ListEntry { chunks: Range { start, end }, name_count, version, sealed } = self;
-        let sealed = sealed.map(|all| format!(" {} {}", all.count, all.until_unix_ms)).unwrap_or_default();
-        format!("{start} {end} {name_count} {version}{sealed}")
-    }
-
-    pub fn parse(text: &[u8]) -> Option<ListEntry> {
-        let words = str::from_utf8(text).ok()?.split(' ').map(|word| word.parse().ok());
-        let words: Vec<u64> = words.collect::<Option<_>>()?;
-        let ([start, end, name_count, version], rest) = words.split_first_chunk()?;
-        let sealed = rest.first_chunk().map(|&[count, until_unix_ms]| HeldLeases { count, until_unix_ms });
-        let chunks = usize::try_from(*start).ok()?..usize::try_from(*end).ok()?;
-        (chunks.end <= STORED_CHUNKS_MAX).then_some(ListEntry {
-            chunks,
-            name_count: *name_count,
-            version: *version,
-            sealed,
-        })
-    }
-}
 
 /// The first chunk number for a list of `count` chunks, which must leave those in `used` alone until it is complete.
 pub fn first_free_chunk(used: &[Range<usize>], count: usize) -> usize {
@@ -227,6 +194,7 @@ impl NameList {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reclaim::roster::HeldLeases;
 
     fn at(ms: u64) -> MonotonicTime {
         MonotonicTime(0).plus_ms(ms)

@@ -3,7 +3,7 @@
 use super::entry::Entry;
 use super::history::KeyHistory;
 use super::ledger::Ledger;
-use super::record::{NO_EXPIRY, Origin};
+use super::record::{LeaseTotals, NO_EXPIRY, Origin};
 use super::redo::is_same_lock;
 use super::snapshot::is_snapshot;
 use super::stored_names::{ChunkWriter, hold_id, whole_value_id};
@@ -24,26 +24,6 @@ pub enum ListDetail {
     AllLeases,
     /// Like `AllLeases`, and the history of every key.
     Histories,
-}
-
-/// A number of leases, and a time after which none of them lasts that has an expiry.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LeaseTotals {
-    pub count: u64,
-    pub until: MonotonicTime,
-    /// One of them has no expiry.
-    pub has_unlimited: bool,
-}
-
-impl LeaseTotals {
-    #[must_use]
-    pub fn plus(self, other: LeaseTotals) -> LeaseTotals {
-        LeaseTotals {
-            count: self.count + other.count,
-            until: self.until.max(other.until),
-            has_unlimited: self.has_unlimited || other.has_unlimited,
-        }
-    }
 }
 
 #[inline]

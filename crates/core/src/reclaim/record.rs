@@ -117,3 +117,23 @@ impl fmt::Debug for RecordRules {
         formatter.write_str("RecordRules")
     }
 }
+
+/// A number of leases, and a time after which none of them lasts that has an expiry.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LeaseTotals {
+    pub count: u64,
+    pub until: MonotonicTime,
+    /// One of them has no expiry.
+    pub has_unlimited: bool,
+}
+
+impl LeaseTotals {
+    #[must_use]
+    pub fn plus(self, other: LeaseTotals) -> LeaseTotals {
+        LeaseTotals {
+            count: self.count + other.count,
+            until: self.until.max(other.until),
+            has_unlimited: self.has_unlimited || other.has_unlimited,
+        }
+    }
+}

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::name_list::ListEntry;
 use super::scope::{MissedRound, Objections, SlotScope};
 use crate::domain::MonotonicTime;
 use crate::value::MAX_FENCE;
@@ -101,6 +100,39 @@ pub struct HeldLeases {
 impl HeldLeases {
     pub fn is_held_at(&self, now_unix_ms: u64) -> bool {
         self.count > 0 && now_unix_ms < self.until_unix_ms
+    }
+}
+
+/// A list's field in the roster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ListEntry {
+    pub chunks: Range<usize>,
+    pub name_count: u64,
+    /// Rises with each change of the list.
+    pub version: u64,
+    /// Set when the node has stopped with all its names stored: their number on all masters, and the end of its leases.
+    pub sealed: Option<HeldLeases>,
+}
+
+impl ListEntry {
+    pub fn encode(&self) -> String {
+        let ListEntry { chunks: Range { start, end }, name_count, version, sealed } = self;
+        let sealed = sealed.map(|all| format!(" {} {}", all.count, all.until_unix_ms)).unwrap_or_default();
+        format!("{start} {end} {name_count} {version}{sealed}")
+    }
+
+    pub fn parse(text: &[u8]) -> Option<ListEntry> {
+        let words = str::from_utf8(text).ok()?.split(' ').map(|word| word.parse().ok());
+        let words: Vec<u64> = words.collect::<Option<_>>()?;
+        let ([start, end, name_count, version], rest) = words.split_first_chunk()?;
+        let sealed = rest.first_chunk().map(|&[count, until_unix_ms]| HeldLeases { count, until_unix_ms });
+        let chunks = usize::try_from(*start).ok()?..usize::try_from(*end).ok()?;
+        (chunks.end <= STORED_CHUNKS_MAX).then_some(ListEntry {
+            chunks,
+            name_count: *name_count,
+            version: *version,
+            sealed,
+        })
     }
 }
 

@@ -5,8 +5,8 @@
 //! names comes a header with the length `u32::MAX`, at which format 4 stops reading. Its other fields are the number of histories and the
 //! chunk's checksum. The histories follow, each after the index of its name (`u32`), and then released tokens.
 
-use super::history::KeyHistory;
-use super::record::KeyState;
+use super::history::{KeyHistory, LastState};
+use super::record::{KeyState, Origin};
 use super::released::RELEASED_TOKEN_BYTES;
 use super::snapshot::Snapshot;
 use crate::domain::{Db, LockKey};
@@ -39,6 +39,23 @@ pub(super) fn whole_value_id(value: &[u8]) -> u64 {
 }
 
 impl StoredName {
+    /// Whether the key may exist, so that a successor has to read it.
+    pub fn needs_read(&self) -> bool {
+        self.history.as_ref().is_none_or(|history| history.state != LastState::Ended)
+    }
+
+    /// How a successor records the `state` that it has read. `None` if the state that the name stands for has ended. A name `is_current`
+    /// while its node runs, and another value of the key is then a change through some other node.
+    pub fn origin_of(&self, state: KeyState<'_>, is_current: bool) -> Option<Origin> {
+        match self.history.as_ref().map(|history| (history.state, history.number)) {
+            _ if state == KeyState::Absent => None,
+            Some((LastState::Unclaimed, _)) => Some(Origin::Write),
+            _ if self.is_held_in(state) => Some(Origin::Take),
+            Some((LastState::Lock, number)) if is_current => Some(Origin::WriteToLock(number)),
+            _ => None,
+        }
+    }
+
     /// Whether a key in `state` still has the named hold. Any other value may be data.
     pub fn is_held_in(&self, state: KeyState<'_>) -> bool {
         let KeyState::Present { content: Ok(value), .. } = state else { return false };

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::reclaimer::Reclaimer;
 use super::successor::{Lists, Successor};
+use super::takeover_requests::Request;
 use crate::peers::run_name;
 
 /// How often a node that has just started checks whether it knows a master.
@@ -32,7 +33,8 @@ pub async fn take_over_leases(reclaimer: &Reclaimer, router: &Rc<Router>) {
     }
     let successor = Successor::new(reclaimer, router);
     let departed = DepartedNodes { reclaimer, router, successor: &successor, roster_slots: BTreeMap::new() };
-    tokio::join!(biased; reclaimer.peers.takeover_requests.serve(&successor), departed.run());
+    let take_over = async |node: &str, request: &Request| successor.take_over_on_request(node, request).await;
+    tokio::join!(biased; reclaimer.peers.takeover_requests.serve(take_over), departed.run());
 }
 
 /// What the rosters say about one node.

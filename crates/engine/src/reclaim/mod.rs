@@ -41,5 +41,5 @@ pub use name_writer::NameWriter;
 pub use reclaimer::Reclaimer;
 pub use set_locks::adopt_set_locks;
 pub use stop::OrderlyStop;
-pub use strict::Registrars;
+pub use strict::registrars::Registrars;
 pub use upkeep::maintain_registry;

@@ -10,7 +10,7 @@ use lockgate_upstream::confirmation::MasterConfirmation;
 
 use super::messages::ReclaimPeers;
 use super::name_requests::NameRequests;
-use super::strict::Registrars;
+use super::strict::registrars::Registrars;
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
 use crate::keepalives::KeepaliveRegistry;

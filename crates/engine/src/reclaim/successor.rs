@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::connections::master_changed;
 use super::reclaimer::Reclaimer;
+use super::takeover_requests::{Answer, ListVersions, Request};
 use lockgate_core::reclaim::{Chunk, ListDetail, ListState, StoredList, Unprotected};
 use lockgate_store::reclaim::{Access, StoredNames, read_roster};
 use lockgate_store::{StoreError, companion};
@@ -26,8 +27,6 @@ const ENTERED_NODES_MAX: usize = 256;
 
 /// One node's lists, each with the slot of its roster.
 pub(super) type Lists = Vec<(Option<Slot>, StoredList)>;
-/// The version of each such list.
-pub(super) type ListVersions = Vec<(Option<Slot>, u64)>;
 
 pub(super) fn versions_of(lists: &Lists) -> ListVersions {
     lists.iter().map(|(first_slot, list)| (*first_slot, list.version())).collect()
@@ -133,5 +132,21 @@ impl<'a> Successor<'a> {
     pub async fn store_own_names(&self) -> bool {
         let stored = tokio::time::timeout(STORE_TIMEOUT, self.reclaimer.names.store_all(ListDetail::NamedLeases)).await;
         stored.is_ok_and(|status| status.state() == ListState::Complete)
+    }
+}
+
+impl Successor<'_> {
+    /// Serves the request of a node that stops.
+    pub async fn take_over_on_request(&self, node: &str, request: &Request) -> Result<Answer, StoreError> {
+        let lists = self.read_lists(node, &request.versions).await?;
+        let listed_count: u64 =
+            lists.iter().filter_map(|(_, list)| list.entry.as_ref()).map(|entry| entry.name_count).sum();
+        if self.enter(node, &lists, true).await? < listed_count || self.reclaimer.peers.is_stopping() {
+            return Ok(Answer::Refused);
+        }
+        if request.is_complete && self.has_kept_all() {
+            self.reclaimer.state.mark_taken_over(node);
+        }
+        Ok(if lists.is_empty() || self.store_own_names().await { Answer::Stored } else { Answer::Entered })
     }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::successor::{ListVersions, Successor};
 use crate::peers::{PeerRpc, RpcArgs, RpcRequest, encode_number, parse_number};
 use lockgate_store::StoreError;
 use lockgate_upstream::cluster::slot::Slot;
@@ -19,6 +18,9 @@ pub(super) const RPC_TAKE_OVER: &str = "take_over";
 pub(super) const TAKEOVER_FORMAT: u64 = 5;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUESTS_MAX: usize = 256;
+
+/// The version of each list of a node, by the list's slot.
+pub(super) type ListVersions = Vec<(Option<Slot>, u64)>;
 
 /// The numbers are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,14 +97,15 @@ impl TakeoverRequests {
         self.requests.lock().iter().any(|known| known.0 == node && known.2 == Answer::Working)
     }
 
-    pub async fn serve(&self, successor: &Successor<'_>) {
+    /// Answers the requests with `take_over`, the oldest first.
+    pub async fn serve(&self, take_over: impl AsyncFn(&str, &Request) -> Result<Answer, StoreError>) {
         loop {
             let oldest = self.requests.lock().iter().rfind(|known| known.2 == Answer::Working).cloned();
             let Some((node, request, _)) = oldest else {
                 self.arrived.notified().await;
                 continue;
             };
-            let outcome = take_over(successor, &node, &request).await;
+            let outcome = take_over(&node, &request).await;
             let mut requests = self.requests.lock();
             let Some(at) = requests.iter().position(|known| known.0 == node && known.1 == request) else { continue };
             match outcome {
@@ -115,17 +118,4 @@ impl TakeoverRequests {
             }
         }
     }
-}
-
-async fn take_over(successor: &Successor<'_>, node: &str, request: &Request) -> Result<Answer, StoreError> {
-    let lists = successor.read_lists(node, &request.versions).await?;
-    let listed_count: u64 =
-        lists.iter().filter_map(|(_, list)| list.entry.as_ref()).map(|entry| entry.name_count).sum();
-    if successor.enter(node, &lists, true).await? < listed_count || successor.reclaimer.peers.is_stopping() {
-        return Ok(Answer::Refused);
-    }
-    if request.is_complete && successor.has_kept_all() {
-        successor.reclaimer.state.mark_taken_over(node);
-    }
-    Ok(if lists.is_empty() || successor.store_own_names().await { Answer::Stored } else { Answer::Entered })
 }

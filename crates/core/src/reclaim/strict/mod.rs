@@ -6,6 +6,7 @@
 
 mod guards;
 mod plan;
+mod planner;
 mod register;
 mod registration;
 mod state;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::guards::{GuardStatus, Guards, MasterClock};
-use super::plan::{GrantorNode, MasterFacts, Plan, Planner};
+use super::plan::{GrantorNode, MasterFacts, Plan};
 use super::register::{Register, Standing};
 use super::registration::{Grantors, Registration};
 use crate::domain::MonotonicTime;
@@ -51,7 +51,7 @@ pub enum Permit {
 pub struct StrictState {
     name: String,
     pub(super) grace_ms: u64,
-    registrations: BTreeMap<RegistrationId, Registration>,
+    pub(super) registrations: BTreeMap<RegistrationId, Registration>,
     registration_count: u64,
     pub(super) unsettled: Vec<Unsettled>,
     recovery_count: u64,
@@ -138,15 +138,6 @@ impl StrictState {
 
     pub(super) fn lease_max_ms(&self, node: &impl GrantorNode) -> u64 {
         node.lease_max_ms().max(self.leases_until.micros_since(node.now()).div_ceil(1000))
-    }
-
-    /// The next update of the master's roster. It has no edits if the roster only has to be read.
-    pub fn plan(&self, id: RegistrationId, master: &MasterFacts, node: &impl GrantorNode) -> Plan {
-        let registration = &self.registrations[&id];
-        match registration.register.as_ref().filter(|(_, slot)| *slot == master.roster_slot) {
-            Some((register, _)) => Planner::new(self, registration, register, master, node).plan(),
-            None => Plan::default(),
-        }
     }
 
     /// Takes the reply to the update of `plan`.

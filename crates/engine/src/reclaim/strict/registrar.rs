@@ -13,7 +13,8 @@ use lockgate_upstream::epoch::{Epoch, EpochGate, SlotTable};
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
-use super::{RPC_READ_REGISTERS, slots_of};
+use super::registrars::RPC_READ_REGISTERS;
+use super::slots_of;
 use crate::peers::RpcRequest;
 use crate::reclaim::connections::verify;
 use crate::reclaim::lookup::master_at;

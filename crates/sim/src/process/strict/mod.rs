@@ -38,6 +38,10 @@ struct Run {
     holds: RefCell<Holds>,
     /// How many calls a restart guard has refused.
     guarded_calls: Cell<u64>,
+    /// The `nodes.id` with which each node was last started.
+    node_ids: RefCell<[String; nodes::NODES_MAX]>,
+    /// Whether a slot has moved around the latest failure of a master.
+    has_moved_slot: Cell<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -115,7 +119,14 @@ impl Run {
                 self.replace_nodes_without_failover(rng).await;
                 self.await_grants(UNGUARDED_TIMEOUT).await;
             }
+            let guarded_calls = self.guarded_calls.get();
             self.fail_master(rng.u64(..1500), rng).await;
+            // A failure within seconds of a slot's move may cause a guard.
+            if self.has_moved_slot.take() {
+                self.await_grants(RECOVERY_TIMEOUT).await;
+                ms(MAX_TTL_MS).await;
+                self.guarded_calls.set(guarded_calls);
+            }
             self.await_grants(UNGUARDED_TIMEOUT).await;
             // A node that stops in the middle of a recovery is a second failure.
             ms(RECOVERY_END_MS).await;
@@ -131,9 +142,18 @@ async fn run(world: Rc<World>, topology: Topology, is_strict: bool) -> Totals {
     // The checker of the other runs knows only one master.
     world.net.on_changes(|_, _| {});
     let upstream = Upstream::new(&world.net, topology, rng);
-    let (holds, guarded_calls) = Default::default();
+    let (holds, guarded_calls, node_ids, has_moved_slot) = Default::default();
     let max_latency_ms = [0, 3, 20][rng.usize(..3)];
-    let run = Rc::new(Run { world: world.clone(), is_strict, upstream, max_latency_ms, holds, guarded_calls });
+    let run = Rc::new(Run {
+        world: world.clone(),
+        is_strict,
+        upstream,
+        max_latency_ms,
+        holds,
+        guarded_calls,
+        node_ids,
+        has_moved_slot,
+    });
     let (ticking, mut tick_rng) = (run.clone(), rng.fork());
     let ticks = world.tasks.spawn_local(async move {
         while !ticking.world.is_finished() {

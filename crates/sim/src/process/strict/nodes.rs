@@ -48,8 +48,11 @@ impl Run {
     }
 
     pub fn start_node(&self, node_index: usize, keeps_id: bool) {
-        let id =
-            if keeps_id { format!("n{node_index}") } else { format!("n{node_index}-{}", self.world.start_count.get()) };
+        let mut ids = self.node_ids.borrow_mut();
+        if !keeps_id || ids[node_index].is_empty() {
+            ids[node_index] = format!("n{node_index}-{}", self.world.start_count.get());
+        }
+        let id = ids[node_index].clone();
         self.trace(|| format!("---- {id} starts as node {node_index}"));
         let mut config = Config { max_ttl: Duration::from_millis(MAX_TTL_MS), ..Config::default() };
         (config.nodes.id, config.failover.strict) = (Some(id), self.is_strict);

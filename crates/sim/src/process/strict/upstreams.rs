@@ -223,6 +223,7 @@ impl Run {
         let shard = (cluster.shard_of(slot) + rng.usize(1..SPARE_SHARD)) % SPARE_SHARD;
         let (source, target) = (cluster.master(cluster.shard_of(slot)), cluster.master(shard));
         self.trace(|| format!("---- slot {slot} moves from server {source} to {target}"));
+        self.has_moved_slot.set(true);
         cluster.set_open(target, slot, Some(OpenSlot::Importing(source)));
         cluster.set_open(source, slot, Some(OpenSlot::Migrating(target)));
         while let Some(key) = rng.choice(cluster.keys(source, slot)) {

@@ -1,0 +1,268 @@
+//! Decides a node's next update of one register.
+
+use super::plan::{Departure, GrantorNode, MasterFacts, Plan};
+use super::register::{Grantor, Register, Standing};
+use super::registration::{Observed, Registration};
+use super::state::{RegistrationId, StrictState, Unsettled};
+use crate::domain::MonotonicTime;
+use crate::reclaim::roster::RosterEdit;
+use crate::reclaim::slot_set::SlotSet;
+
+impl StrictState {
+    /// The next update of the master's roster. It has no edits if the roster only has to be read.
+    pub fn plan(&self, id: RegistrationId, master: &MasterFacts, node: &impl GrantorNode) -> Plan {
+        let registration = &self.registrations[&id];
+        match registration.register.as_ref().filter(|(_, slot)| *slot == master.roster_slot) {
+            Some((register, _)) => Planner::new(self, registration, register, master, node).plan(),
+            None => Plan::default(),
+        }
+    }
+}
+
+struct Planner<'a, N> {
+    state: &'a StrictState,
+    registration: &'a Registration,
+    register: &'a Register,
+    master: &'a MasterFacts,
+    node: &'a N,
+    plan: Plan,
+}
+
+impl<'a, N: GrantorNode> Planner<'a, N> {
+    fn new(
+        state: &'a StrictState,
+        registration: &'a Registration,
+        register: &'a Register,
+        master: &'a MasterFacts,
+        node: &'a N,
+    ) -> Self {
+        let (guards, recovery_count) = (state.guards.clone(), state.recovery_count());
+        let plan = Plan { guards, made_at: node.now(), recovery_count, ..Plan::default() };
+        Planner { state, registration, register, master, node, plan }
+    }
+
+    fn plan(mut self) -> Plan {
+        // A guard counts from the time at which the nodes of a former master have stopped, which is certain only once this one is confirmed.
+        if self.unsettled().next().is_some() && !self.master.is_confirmed {
+            return Plan::default();
+        }
+        let own = self.register.grantor(self.state.name());
+        let standing = if self.is_grantor(own.as_ref()) { self.serve(own.as_ref()) } else { self.join() };
+        let guards = self.plan.guards.to_stored(&self.register.guards(), self.master.clock);
+        let has_new_guards = guards != self.register.guards();
+        if has_new_guards {
+            self.plan.edits.push(self.register.set_guards(&guards));
+        }
+        let is_changed = own.as_ref().map(|own| own.standing) != Some(standing);
+        let refresh_at = self.registration.refreshed_at.map(|at| at.plus_ms(self.state.refresh_interval_ms() / 2));
+        self.plan.concerns_peers = has_new_guards || (is_changed && standing != Standing::Admitted);
+        // A node that has just been admitted has no permit until its first refresh.
+        let is_needed =
+            is_changed || self.plan.settles || self.registration.joined.is_some() != (standing == Standing::Joining);
+        if !is_needed && self.plan.edits.is_empty() && refresh_at.is_some_and(|at| self.node.now() < at) {
+            return Plan { departure: self.plan.departure, ..Plan::default() };
+        }
+        let refreshed_unix_ms =
+            own.map_or(0, |own| own.refreshed_unix_ms.saturating_add(1)).max(self.master.clock.unix_ms);
+        let lease_max_ms = match standing {
+            Standing::Stopped | Standing::Left => {
+                self.state.lease_max_ms(self.node).min(self.node.longest_lease_left_ms())
+            }
+            _ => self.state.lease_max_ms(self.node),
+        };
+        let entry = Grantor { standing, refreshed_unix_ms, lease_max_ms, host: self.node.host().to_owned() };
+        self.set(self.state.name(), Some(&entry));
+        Plan { standing: Some(standing), ..self.plan }
+    }
+
+    fn unsettled(&self) -> impl Iterator<Item = &'a Unsettled> + use<'a, N> {
+        let slots = &self.master.slots;
+        self.state.unsettled.iter().filter(move |unsettled| unsettled.slots.overlaps(slots))
+    }
+
+    fn set(&mut self, node: &str, grantor: Option<&Grantor>) {
+        self.plan.edits.push(self.register.set_grantor(node, grantor));
+    }
+
+    fn begin_guard(&mut self, length_ms: u64, slots: &SlotSet) {
+        if length_ms > 0 {
+            self.plan.guards.begin(length_ms, slots, self.master.clock, self.node.now());
+        }
+    }
+
+    /// Whether the other grantors know this node, or one that does. Otherwise one of them has to admit it.
+    fn is_grantor(&self, own: Option<&Grantor>) -> bool {
+        let is_informed = || self.state.is_informed(&self.master.slots, self.node);
+        match own.map(|own| own.standing) {
+            Some(Standing::Admitted | Standing::Stopped | Standing::Left) => true,
+            Some(Standing::Joining) => false,
+            Some(Standing::Expected) => is_informed(),
+            // The entry was flushed, or the roster has moved.
+            None if self.node.now() < self.registration.valid_until => true,
+            None => self.registration.refreshed_at.is_none() && !self.register.is_settled() && is_informed(),
+        }
+    }
+
+    fn serve(&mut self, own: Option<&Grantor>) -> Standing {
+        // The node that has admitted this one had decided the guards of all recoveries until then.
+        let decided_count = self.registration.joined.map_or(0, |(_, recovery_count)| recovery_count);
+        let undecided: Vec<&Unsettled> =
+            self.unsettled().filter(|unsettled| unsettled.number > decided_count).collect();
+        let awaits_unlisted = self.list_expected_nodes(&undecided);
+        let awaits_listed = self.remove_silent_nodes();
+        for unsettled in &undecided {
+            // A node on the former master's side may have acknowledged a lease until its confirmation ran out.
+            let margin_ms = if unsettled.missing_lease_ms > 0 { self.state.validity_ms() } else { 0 };
+            self.begin_guard(unsettled.missing_lease_ms + margin_ms, &unsettled.slots);
+        }
+        let is_new = !self.register.is_settled() || self.unsettled().next().is_some();
+        if is_new && (awaits_unlisted || awaits_listed || !self.master.is_confirmed) {
+            return Standing::Admitted;
+        }
+        if is_new {
+            undecided.iter().for_each(|unsettled| self.plan.guards.extend_to(&unsettled.slots));
+            self.settle();
+        }
+        self.plan.departure = self.node.departure();
+        match self.plan.departure {
+            // Another node may have taken over the leases already.
+            Some(_) if own.is_some_and(|own| own.standing == Standing::Left) => Standing::Left,
+            Some(Departure::Stopped) => Standing::Stopped,
+            Some(Departure::Left) => Standing::Left,
+            None => {
+                self.admit_joining_nodes();
+                Standing::Admitted
+            }
+        }
+    }
+
+    /// Lists the grantors of earlier registers that this one lacks. Returns whether there are any.
+    fn list_expected_nodes(&mut self, undecided: &[&Unsettled]) -> bool {
+        let mut expected = self.registration.unlisted.clone();
+        expected.extend(undecided.iter().flat_map(|unsettled| unsettled.expected.clone()));
+        expected.retain(|node, _| !self.registration.others.contains_key(node) && !self.node.has_taken_over(node));
+        for (node, grantor) in &expected {
+            self.set(node, Some(&Grantor { standing: Standing::Expected, ..grantor.clone() }));
+        }
+        !expected.is_empty()
+    }
+
+    /// Removes the nodes that have not refreshed their entries, and begins a guard for their leases. Returns whether one is still expected.
+    fn remove_silent_nodes(&mut self) -> bool {
+        let (mut lease_max_ms, mut is_awaiting) = (0, false);
+        for (node, observed) in &self.registration.others {
+            let is_silent = observed.is_unchanged_for(self.state.grace_ms);
+            match observed.grantor.standing {
+                Standing::Stopped | Standing::Expected if self.node.has_taken_over(node) => {
+                    self.set(node, Some(&Grantor { standing: Standing::Left, ..observed.grantor.clone() }));
+                }
+                Standing::Stopped if self.master.clock.unix_ms <= observed.grantor.leases_end_unix_ms() => {}
+                Standing::Stopped => self.set(
+                    node,
+                    Some(&Grantor { standing: Standing::Left, lease_max_ms: 0, ..observed.grantor.clone() }),
+                ),
+                Standing::Admitted | Standing::Expected if is_silent => {
+                    lease_max_ms = lease_max_ms.max(observed.grantor.lease_max_ms);
+                    self.set(node, None);
+                }
+                Standing::Expected => is_awaiting = true,
+                _ if is_silent => self.set(node, None),
+                _ => {}
+            }
+        }
+        self.begin_guard(lease_max_ms, &SlotSet::default());
+        is_awaiting
+    }
+
+    fn admit_joining_nodes(&mut self) {
+        let is_waiting = |observed: &Observed| {
+            observed.grantor.standing == Standing::Joining && !observed.is_unchanged_for(self.state.grace_ms)
+        };
+        let waiting: Vec<_> = self.registration.others.iter().filter(|(_, observed)| is_waiting(observed)).collect();
+        for (node, observed) in waiting.into_iter().filter(|_| self.master.is_confirmed) {
+            self.set(node, Some(&Grantor { standing: Standing::Admitted, ..observed.grantor.clone() }));
+        }
+    }
+
+    fn settle(&mut self) {
+        self.plan.settles = true;
+        if self.register.is_settled() {
+            return;
+        }
+        self.plan.edits.push(self.register.set_settled(self.state.name()));
+        let is_edited = |edits: &[RosterEdit], edit: &RosterEdit| edits.iter().any(|other| other.field == edit.field);
+        for node in self.register.outdated_nodes().filter(|node| *node != self.state.name()) {
+            let removal = self.register.set_grantor(node, None);
+            if !is_edited(&self.plan.edits, &removal) {
+                self.plan.edits.push(removal);
+            }
+        }
+    }
+
+    /// Waits to be admitted. If no grantor is left to do that, this node becomes the first.
+    fn join(&mut self) -> Standing {
+        if let Some(departure) = self.node.departure() {
+            self.plan.departure = Some(departure);
+            return Standing::Joining;
+        }
+        let is_grantor =
+            |observed: &Observed| matches!(observed.grantor.standing, Standing::Admitted | Standing::Expected);
+        let grantors: Vec<_> = self.registration.others.iter().filter(|(_, observed)| is_grantor(observed)).collect();
+        let has_ended = |(node, observed): &(&String, &Observed)| self.node.has_ended(node, &observed.grantor.host);
+        let are_all_gone =
+            grantors.iter().all(|grantor| grantor.1.is_unchanged_for(self.state.grace_ms) || has_ended(grantor));
+        let unknown_leases_ms = self.unknown_leases_ms();
+        if !self.master.is_confirmed || !are_all_gone || (unknown_leases_ms > 0 && self.may_get_informed_node()) {
+            return Standing::Joining;
+        }
+        // A silent grantor may only be paused, and would recover the next master without knowing this node. It does not if it knows a
+        // grantor that has ended, or has been out of touch for its longest lease.
+        let is_ended_grantor =
+            |grantor: &(&String, &Observed)| grantor.1.grantor.standing == Standing::Admitted && has_ended(grantor);
+        let needs_guard = !self.register.is_settled() || !grantors.iter().any(is_ended_grantor);
+        let lease_max_ms = grantors.iter().map(|(_, observed)| observed.grantor.lease_max_ms).max().unwrap_or(0);
+        grantors.iter().for_each(|(node, _)| self.set(node, None));
+        self.list_expected_nodes(&[]);
+        let slots = &self.master.slots;
+        self.begin_guard(lease_max_ms, &if needs_guard { slots.clone() } else { SlotSet::default() });
+        self.begin_guard(unknown_leases_ms, slots);
+        if !self.register.is_settled() && !self.registration.has_been_settled {
+            self.plan.guards.extend_to(slots);
+        }
+        self.settle();
+        // Of two nodes that both find no grantor, only one becomes the first.
+        if self.register.is_settled() {
+            self.plan.edits.push(self.register.set_settled(self.state.name()));
+        }
+        Standing::Admitted
+    }
+
+    /// For how much longer nodes that this one does not know may have leases from before the master's epoch.
+    fn unknown_leases_ms(&self) -> u64 {
+        if self.registration.has_been_settled {
+            return 0;
+        }
+        let MasterFacts { seen_at, earlier_age_ms, was_promoted, clock, .. } = *self.master;
+        let roster = self.register.roster();
+        let by_server_ms = earlier_age_ms + self.node.now().micros_since(seen_at) / 1000;
+        let by_roster_ms = roster.first_round_at_s().map_or(0, |at_s| clock.unix_ms.saturating_sub((at_s + 1) * 1000));
+        // The nodes may have come back to a master that has been running all along.
+        let has_failed_over = roster.round_state().first_fence > 0;
+        let age_ms = if has_failed_over { by_roster_ms } else { by_roster_ms.max(by_server_ms) };
+        let known = self.unsettled().flat_map(|unsettled| {
+            unsettled.expected.values().map(|grantor| grantor.lease_max_ms).chain([unsettled.missing_lease_ms])
+        });
+        let lease_max_ms =
+            known.fold(self.state.lease_max_ms(self.node).max(self.register.longest_lease_ms()), u64::max);
+        let margin_ms = if was_promoted || has_failed_over { self.state.grace_ms } else { 0 };
+        (lease_max_ms + margin_ms).saturating_sub(age_ms)
+    }
+
+    /// Whether a node that has recovered the master with this one has yet to register. It may know the earlier grantors.
+    fn may_get_informed_node(&self) -> bool {
+        let is_overdue = |(at, _): (MonotonicTime, u64)| at.plus_ms(self.state.grace_ms) <= self.node.now();
+        let mut members = self.register.roster().members().filter(|node| *node != self.state.name());
+        !self.registration.joined.is_some_and(is_overdue)
+            && members.any(|node| !self.registration.others.contains_key(node))
+    }
+}

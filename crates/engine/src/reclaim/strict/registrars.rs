@@ -1,0 +1,71 @@
+//! What the registrars of all masters share.
+
+use std::collections::BTreeMap;
+
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::reclaim::strict::Departure;
+use lockgate_store::StrictGate;
+use parking_lot::Mutex;
+
+use super::process_mark::ProcessMark;
+use crate::peers::{PeerRpc, RpcArgs, RpcOrigin, RpcRequest};
+use crate::settings::LockSettings;
+
+/// Says that a register has changed. The response is empty, and is sent when the peer has read all registers again.
+pub(super) const RPC_READ_REGISTERS: &str = "grantors";
+/// Further requests are served, but not answered.
+const WAITING_PEERS_MAX: usize = 256;
+
+pub struct Registrars {
+    pub(super) mark: Option<ProcessMark>,
+    pub(super) state: Mutex<Progress>,
+}
+
+#[derive(Default)]
+pub(super) struct Progress {
+    pub departure: Option<Departure>,
+    /// By the address of the master: when its register was last asked for, and which departure it had then.
+    pub readings: BTreeMap<String, (MonotonicTime, Option<Departure>)>,
+    /// The peers that await a reading after that time, with their request IDs.
+    waiting_peers: Vec<(MonotonicTime, String, u64)>,
+}
+
+impl Registrars {
+    pub fn new(settings: &LockSettings, own_name: &str) -> Registrars {
+        let mark = settings.is_strict().then(|| ProcessMark::set(&settings.host_name, own_name)).flatten();
+        Registrars { mark, state: Mutex::default() }
+    }
+
+    pub fn answer_peer_rpc(
+        &self,
+        gate: Option<&StrictGate>,
+        request: &RpcRequest,
+        origin: &RpcOrigin<'_>,
+    ) -> Option<RpcArgs> {
+        if request.method != RPC_READ_REGISTERS {
+            return None;
+        }
+        let Some(gate) = gate else { return Some(RpcArgs::new()) };
+        let waiting_peers = &mut self.state.lock().waiting_peers;
+        if request.arg(0).is_some() && waiting_peers.len() < WAITING_PEERS_MAX {
+            waiting_peers.push((gate.now(), origin.sender_id.to_owned(), origin.request_id));
+        }
+        gate.update_requests.send_replace(());
+        None
+    }
+
+    pub(super) fn record_reading(
+        &self,
+        address: &str,
+        reading: Option<(MonotonicTime, Option<Departure>)>,
+        rpc: &PeerRpc,
+    ) {
+        let Progress { readings, waiting_peers, .. } = &mut *self.state.lock();
+        match reading {
+            Some(reading) => readings.insert(address.to_owned(), reading),
+            None => readings.remove(address),
+        };
+        let is_served = |(asked_at, ..): &mut (MonotonicTime, _, _)| readings.values().all(|(at, _)| at >= asked_at);
+        waiting_peers.extract_if(.., is_served).for_each(|(_, peer, request_id)| rpc.respond(&peer, request_id, &[]));
+    }
+}
