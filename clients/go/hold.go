@@ -1,0 +1,178 @@
+package lockgate
+
+import (
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+)
+
+// hold is the state of one key's lock that its callers see. A holdTask does its I/O.
+type hold struct {
+	// The key as the call has named it.
+	key     string
+	name    holdName
+	request *request
+	logger  *slog.Logger
+	// Closed when the lock is granted or refused. refusal and fence are then fixed.
+	settled chan struct{}
+	refusal *Error
+	fence   int64
+	// Closed when its last user has left, or its maximum hold time is over.
+	ended chan struct{}
+	// Closed when the server has confirmed the release, or the task has given up.
+	finished chan struct{}
+
+	mu sync.Mutex
+	// More than one if the lock was entered again. The last one stays in the list, so that it learns of a loss at the release.
+	users []*acquisition
+	lease lease
+	// Why the last attempt to get the lock was not served, or nil if it was.
+	outage    *Error
+	loss      *Error
+	lossTimer *time.Timer
+	holdTimer *time.Timer
+}
+
+func newHold(user *acquisition, key string, name holdName) *hold {
+	return &hold{
+		key: key, name: name, request: user.request, logger: user.locks.logger, users: []*acquisition{user},
+		settled: make(chan struct{}), ended: make(chan struct{}), finished: make(chan struct{}),
+		outage: newError("Lockgate has not answered", ErrUnavailable),
+	}
+}
+
+func (h *hold) grant(fence int64, first lease) {
+	h.fence = fence
+	h.startLease(first)
+	close(h.settled)
+}
+
+func (h *hold) refuse(err *Error) {
+	h.refusal = err
+	close(h.settled)
+}
+
+func (h *hold) setOutage(err *Error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.outage = err
+}
+
+func (h *hold) lastOutage() *Error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.outage
+}
+
+// join adds a user, unless the lock is not held.
+func (h *hold) join(user *acquisition) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if !isClosed(h.settled) || h.refusal != nil || isClosed(h.ended) {
+		return false
+	}
+	h.users = append(h.users, user)
+	return true
+}
+
+// leave removes a user, and reports whether that ends the hold.
+func (h *hold) leave(user *acquisition) bool {
+	h.checkLease()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if len(h.users) > 1 {
+		h.users = slices.DeleteFunc(h.users, func(other *acquisition) bool { return other == user })
+		return false
+	}
+	h.end()
+	return true
+}
+
+// end needs mu.
+func (h *hold) end() {
+	if isClosed(h.ended) {
+		return
+	}
+	close(h.ended)
+	for _, timer := range []*time.Timer{h.lossTimer, h.holdTimer} {
+		if timer != nil {
+			timer.Stop()
+		}
+	}
+}
+
+// startLease comes too late if the previous lease is no longer trusted.
+func (h *hold) startLease(next lease) {
+	h.checkLease()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.lease = next
+	if h.lossTimer != nil {
+		h.lossTimer.Stop()
+	}
+	if !isClosed(h.ended) {
+		h.lossTimer = time.AfterFunc(time.Until(next.trustedUntil()), func() { h.checkLease() })
+	}
+}
+
+// startMaxHold begins to count the maximum hold time, unless an earlier user has done so.
+func (h *hold) startMaxHold() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.request.maxHold == unlimited || h.holdTimer != nil {
+		return
+	}
+	h.holdTimer = time.AfterFunc(h.request.maxHold, func() {
+		h.lose("it has reached its maximum hold time")
+		h.mu.Lock()
+		margin := h.lease.margin()
+		h.mu.Unlock()
+		sleep(margin, h.ended)
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		h.end()
+	})
+}
+
+// checkLease returns the loss, if there is one. Timers are late after a pause of the process, so whoever depends on the lease reads the clock.
+func (h *hold) checkLease() *Error {
+	h.mu.Lock()
+	loss := h.loss
+	isOver := !h.lease.start.IsZero() && !isClosed(h.ended) && !time.Now().Before(h.lease.trustedUntil())
+	h.mu.Unlock()
+	if loss == nil && isOver {
+		return h.lose("its lease could not be renewed in time")
+	}
+	return loss
+}
+
+// lose tells all users, and returns the first loss.
+func (h *hold) lose(reason string) *Error {
+	h.mu.Lock()
+	isNew := h.loss == nil
+	if isNew {
+		h.loss = newLoss(h.key, reason)
+	}
+	loss, users := h.loss, slices.Clone(h.users)
+	h.mu.Unlock()
+	for _, user := range users {
+		user.lose(loss)
+	}
+	if isNew {
+		h.logger.Warn("a lock is lost", "key", h.name.key, "reason", reason)
+	}
+	return loss
+}
+
+func newLoss(key, reason string) *Error {
+	return newError("it is lost: "+reason, ErrLost).withKey(key)
+}
+
+// sleep ends early when stop is closed.
+func sleep(duration time.Duration, stop <-chan struct{}) {
+	select {
+	case <-time.After(duration):
+	case <-stop:
+	}
+}
