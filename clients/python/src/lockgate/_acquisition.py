@@ -6,14 +6,14 @@ import contextlib
 import math
 import warnings
 import weakref
-from typing import Any
+from typing import Any, Callable
 
-from ._driver import Callback, Driver, logger
-from ._errors import LockCancelledError, LockError, LockLostError
+from ._driver import Callback, Driver, Timer, logger
+from ._errors import DeadlockError, LockCancelledError, LockError, LockLostError, LockTimeoutError
 from ._hold import Hold
 from ._owner import Owner
-from ._request import Request
-from ._session import Session
+from ._request import Key, LockKey, Request
+from ._session import Session, Sessions
 
 # How long a task waits for its release before that goes on in the background.
 RELEASE_PATIENCE_S = 2
@@ -22,8 +22,9 @@ RELEASE_PATIENCE_S = 2
 class Scope:
     """The calls of one `Locks`."""
 
-    def __init__(self, client: Any) -> None:
+    def __init__(self, client: Any, to_stored: Callable[[Key], bytes]) -> None:
         self.client = client
+        self.to_stored = to_stored
         self.is_closed = False
 
 
@@ -50,6 +51,11 @@ class Acquisition:
         self._orphan_ends_at = math.inf
         self._keys = sorted({key.stored: key for key in request.keys}.values(), key=lambda key: key.stored)
         self._outer: Hold | None = None
+        # The owner of the lock through which the call was made.
+        self._given_owner: Owner | None = None
+        # The holds of this call and of all that are related to it by such nesting, by their keys. Only these can be entered again.
+        self._family: dict[bytes, Hold] = {}
+        self._timer: Timer | None = None
         self._deadline = 0.0
         self._loss: tuple[Hold, str] | None = None
         self.was_granted = False
@@ -69,14 +75,30 @@ class Acquisition:
         self.driver.acquisitions.add(self)
         self._start_next_hold()
 
+    def start_through(self, parent: Acquisition, on_settled: Callback) -> None:
+        """Like `start`, for a call that is made through a held lock."""
+        first = parent.find_hold(parent.request.keys[0].stored)
+        loss = parent.find_loss()
+        if loss or parent.is_leaving:
+            self._on_settled = on_settled
+            self.on_refusal(first, loss or LockLostError(f"the lock {first.key} is lost: it was released"))
+            return
+        self._given_owner = first.owner
+        self._family = parent._family
+        self.start(None, on_settled)
+
+    def find_hold(self, key: bytes) -> Hold:
+        return next(hold for hold in self.holds if hold.key.stored == key)
+
     def end(self, on_finished: Callback | None = None) -> None:
         """Leaves the queue, or gives up the locks."""
         self._is_ended = True
         self.is_held = False
         self._settle(LockCancelledError("the wait was abandoned"))
         self._on_finished += [on_finished] if on_finished else []
+        self._cancel_timer()
         for hold in reversed(self.holds):
-            hold.end()
+            hold.leave(self)
         self._report_finish()
 
     def post_end(self) -> None:
@@ -86,7 +108,7 @@ class Acquisition:
     def interrupt(self, reason: str) -> None:
         """Ends the wait, or tells the holder that its lock is lost."""
         if self.is_held:
-            self.holds[0].lose(reason)
+            self.on_loss(self.holds[0], reason)
         else:
             self._settle(LockCancelledError(reason))
             self.end()
@@ -109,6 +131,8 @@ class Acquisition:
             self._settle(loss)
         else:
             self.is_held = self.was_granted = True
+            for hold in self.holds:
+                hold.start_max_hold()
             self._settle(None)
 
     def on_refusal(self, hold: Hold, error: LockError) -> None:
@@ -125,6 +149,9 @@ class Acquisition:
 
     def on_finish(self) -> None:
         self._unfinished_count -= 1
+        for hold in self.holds:
+            if hold.is_finished and self._family.get(hold.key.stored) is hold:
+                del self._family[hold.key.stored]
         self._report_finish()
 
     def end_if_orphaned(self) -> None:
@@ -143,13 +170,50 @@ class Acquisition:
             self.end()
 
     def _start_next_hold(self) -> None:
-        key, outer = self._keys[len(self.holds)], self._outer
-        owner = outer.owner if outer and outer.owner.can_nest(outer.key.stored, key.stored) else Owner()
-        session = Session.find(self.driver, self.scope.client, self.request.is_ephemeral)
+        key = self._keys[len(self.holds)]
+        if hold := self._family.get(key.stored):
+            self._enter_again(hold)
+            return
+        sessions = Sessions.find(self.driver, self.scope.client, self.request.is_ephemeral)
+        hold = self._family[key.stored] = Hold(sessions, self, self.request, key, self._choose_owner(key), self._deadline)
         self._outer = None
         self._unfinished_count += 1
-        self.holds.append(Hold(session, self, self.request, key, owner, self._deadline))
-        self.holds[-1].wake()
+        self.holds.append(hold)
+        hold.wake()
+
+    def _choose_owner(self, key: LockKey) -> Owner:
+        if self._given_owner and self._given_owner.can_take(key.stored):
+            return self._given_owner
+        outer = self._outer
+        return outer.owner if outer and outer.owner.can_nest(outer.key.stored, key.stored) else Owner()
+
+    def _enter_again(self, hold: Hold) -> None:
+        if hold.state != "held":
+            self._await_change(hold)
+        elif not hold.request.covers(self.request):
+            self.on_refusal(hold, DeadlockError(f"the owner of the lock {hold.key} already holds it in another mode"))
+        else:
+            self._unfinished_count += 1
+            self.holds.append(hold)
+            hold.join(self)
+            self.on_grant()
+
+    def _await_change(self, hold: Hold) -> None:
+        """Another call of the family is taking the key, or giving it up."""
+
+        def go_on() -> None:
+            self._cancel_timer()
+            if self._on_settled:
+                self._start_next_hold()
+
+        hold.on_change.append(go_on)
+        if self._deadline < math.inf:
+            timeout = LockTimeoutError(f"the lock {hold.key} was not free within {self.request.wait_s} s")
+            self._timer = self.driver.call_at(self._deadline, lambda: self.on_refusal(hold, timeout))
+
+    def _cancel_timer(self) -> None:
+        if self._timer:
+            self._timer.cancel()
 
     def _settle(self, error: LockError | None) -> None:
         on_settled, self._on_settled = self._on_settled, None

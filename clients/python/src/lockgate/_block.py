@@ -2,33 +2,49 @@
 
 from __future__ import annotations
 
-import functools
 from types import TracebackType
-from typing import Any, Callable, Optional, Type, TypeVar, cast
+from typing import Any, Callable, Generic, Optional, Protocol, Type, TypeVar, cast
 
 from . import _nesting
-from ._acquisition import Scope
+from ._acquisition import Acquisition
 from ._decorator import Decorator
-from ._driver import Driver
-from ._lock import AsyncLock, Lock
-from ._request import Request
-from ._thread_driver import ThreadDriver
 
+
+class _Lock(Protocol):
+    _acquisition: Acquisition
+
+    def _acquire(self) -> None: ...
+
+    def __exit__(self, kind: Optional[Type[BaseException]], error: Optional[BaseException], traceback: Optional[TracebackType], /) -> None: ...
+
+
+class _AsyncLock(Protocol):
+    _acquisition: Acquisition
+
+    async def _acquire_async(self) -> None: ...
+
+    async def __aexit__(self, kind: Optional[Type[BaseException]], error: Optional[BaseException], traceback: Optional[TracebackType], /) -> None: ...
+
+
+L = TypeVar("L", bound=_Lock)
+A = TypeVar("A", bound=_AsyncLock)
 F = TypeVar("F", bound=Callable[..., Any])
 
 _REUSED = "the result of hold() serves one block; call hold() again for the next"
 
 
-class Block:
-    def __init__(self, scope: Scope, request: Request) -> None:
-        self._scope = scope
-        self._request = request
-        self._lock: Lock | None = None
+class Block(Generic[L]):
+    """Both functions get the block, and return a lock that is not acquired yet. The second is for a decorated coroutine."""
 
-    def __enter__(self) -> Lock:
+    def __init__(self, create_lock: Callable[[object], L], create_async_lock: Callable[[object], Any]) -> None:
+        self._create_lock = create_lock
+        self._create_async_lock = create_async_lock
+        self._lock: L | None = None
+
+    def __enter__(self) -> L:
         if self._lock:
             raise RuntimeError(_REUSED)
-        lock = self._lock = Lock(ThreadDriver.find(), self._scope, self._request, self)
+        lock = self._lock = self._create_lock(self)
         try:
             lock._acquire()
             _nesting.enter(lock._acquisition)
@@ -48,21 +64,19 @@ class Block:
 
     def __call__(self, function: F) -> F:
         """A generator holds the lock until it ends. A coroutine waits for it without blocking its event loop."""
-        hold_async = functools.partial(AsyncBlock, ThreadDriver.find, self._scope, self._request)
-        return cast("F", Decorator(hold_async, functools.partial(Block, self._scope, self._request)).decorate(function))
+        decorator = Decorator(lambda: AsyncBlock(self._create_async_lock), lambda: Block(self._create_lock, self._create_async_lock))
+        return cast("F", decorator.decorate(function))
 
 
-class AsyncBlock:
-    def __init__(self, find_driver: Callable[[], Driver], scope: Scope, request: Request) -> None:
-        self._find_driver = find_driver
-        self._scope = scope
-        self._request = request
-        self._lock: AsyncLock | None = None
+class AsyncBlock(Generic[A]):
+    def __init__(self, create_lock: Callable[[object], A]) -> None:
+        self._create_lock = create_lock
+        self._lock: A | None = None
 
-    async def __aenter__(self) -> AsyncLock:
+    async def __aenter__(self) -> A:
         if self._lock:
             raise RuntimeError(_REUSED)
-        lock = self._lock = AsyncLock(self._find_driver(), self._scope, self._request, self)
+        lock = self._lock = self._create_lock(self)
         await lock._acquire_async()
         _nesting.enter(lock._acquisition)
         return lock
@@ -73,4 +87,4 @@ class AsyncBlock:
 
     def __call__(self, function: F) -> F:
         """The result has to be awaited, also if `function` is not asynchronous."""
-        return cast("F", Decorator(functools.partial(AsyncBlock, self._find_driver, self._scope, self._request)).decorate(function))
+        return cast("F", Decorator(lambda: AsyncBlock(self._create_lock)).decorate(function))

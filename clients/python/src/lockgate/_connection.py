@@ -44,9 +44,6 @@ class Listener(Protocol):
 
 
 class Observer(Protocol):
-    has_one_upstream: bool | None
-    """Whether the nodes have one upstream server, and so neither a cluster nor a quorum. The first connection finds out."""
-
     def on_ready(self) -> None: ...
 
     def on_close(self, connection: Connection) -> None: ...
@@ -58,6 +55,8 @@ class Connection:
     def __init__(self, driver: Driver, observer: Observer, client: Any, turn: int) -> None:
         self.is_ready = False
         self.failure: LockError | None = None
+        # The node is of version 0.4.0 or earlier.
+        self.lacks_withttl = False
         self.opened_at = driver.now()
         self.listeners: dict[tuple[bytes, bytes], Listener] = {}
         self._driver = driver
@@ -65,6 +64,8 @@ class Connection:
         self._watchers: set[Listener] = set()
         self._reply_handlers: deque[Callable[[Any], object]] = deque()
         self._input = b""
+        # A hold has chosen the connection, and is about to send a command.
+        self._is_claimed = False
         self._polled_at: float | None = None
         self._quiet_since = self.opened_at
         # Counted in ticks, so that a blocked event loop is not taken for a silent node.
@@ -75,12 +76,14 @@ class Connection:
 
     def attach(self, listener: Listener) -> None:
         self.listeners[listener.name] = listener
+        self._is_claimed = True
         self._idle_seconds = 0
         self._driver.idle_connections.pop(self, None)
 
     def detach(self, listener: Listener) -> None:
         del self.listeners[listener.name]
         self._watchers.discard(listener)
+        self._is_claimed = False
         if self.listeners or self.failure:
             return
         idle = self._driver.idle_connections
@@ -95,13 +98,22 @@ class Connection:
 
     def send(self, commands: Sequence[Command], on_reply: Callable[[Any], object]) -> None:
         """`on_reply` is called for each command, unless the connection ends first."""
-        if not self._has_commands():
+        self._is_claimed &= not self.is_ready
+        if not self.has_commands():
             self._quiet_since = self._driver.now()
         self._reply_handlers.extend([on_reply] * len(commands))
         self._transport.write(b"".join(map(_resp.encode, commands)))
 
+    def has_commands(self) -> bool:
+        """Whether a command other than the poll is unanswered."""
+        return len(self._reply_handlers) > (self._polled_at is not None)
+
+    def count_load(self) -> int:
+        """How many commands a new one would have to wait for."""
+        return len(self._reply_handlers) - (self._polled_at is not None) + self._is_claimed
+
     def stalls_at(self) -> float:
-        return self._quiet_since + STALL_S if self.is_ready and self._has_commands() else math.inf
+        return self._quiet_since + STALL_S if self.is_ready and self.has_commands() else math.inf
 
     def on_connect(self) -> None:
         self.send([(b"LOCK.POLL",)], self._on_first_poll)
@@ -138,9 +150,6 @@ class Connection:
         for listener in list(self.listeners.values()):
             listener.wake()
 
-    def _has_commands(self) -> bool:
-        return len(self._reply_handlers) > (self._polled_at is not None)
-
     def _on_tick(self) -> None:
         self._silent_seconds += bool(self._reply_handlers) or not self.is_ready
         self._idle_seconds += not self.listeners
@@ -153,23 +162,13 @@ class Connection:
 
     def _on_first_poll(self, reply: Any) -> None:
         if not isinstance(reply, ErrorReply):
-            if self._observer.has_one_upstream is None:
-                self.send([(b"LOCK.HEALTH",)], self._on_health)
-            else:
-                self._become_ready()
+            self.is_ready = True
+            self._observer.on_ready()
+            self._wake_listeners()
         elif reply.lower().startswith("err unknown"):
             self.send([(b"LOCK.HELP",)], self._on_help)
         else:
             self.close(ConnectionError(reply) if reply.startswith("ERR max number of clients") else from_reply(reply))
-
-    def _on_health(self, reply: Any) -> None:
-        self._observer.has_one_upstream = not isinstance(reply, ErrorReply) and len(to_map(reply)[b"upstreams"]) == 1
-        self._become_ready()
-
-    def _become_ready(self) -> None:
-        self.is_ready = True
-        self._observer.on_ready()
-        self._wake_listeners()
 
     def _on_help(self, reply: Any) -> None:
         if isinstance(reply, ErrorReply):

@@ -51,6 +51,11 @@ class UnsupportedServerError(LockError):
     """The server is plain Redis, or a Lockgate that is too old."""
 
 
+def shows_data(error: BaseException) -> bool:
+    """Whether the key holds something that is no lock, so that nobody holds it."""
+    return str(error).startswith("WRONGTYPE ") or str(error).endswith(" is not a lock")
+
+
 def from_reply(text: str) -> LockError:
     code = text.partition(" ")[0]
     error = UnavailableError(text) if code in _TRANSIENT else DeadlockError(text) if code == "DEADLOCK" else LockError(text)

@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import contextlib
 import math
-from typing import Any, Generator, Literal, NamedTuple, Protocol, TypeVar
+from typing import Literal, NamedTuple, Protocol
 
-from ._connection import STALL_S, Connection, Outcome
-from ._driver import Timer, logger
-from ._errors import LockCancelledError, LockError, LockTimeoutError, UnavailableError, from_client, from_reply
+from ._connection import Connection, Outcome
+from ._driver import Callback, Timer, logger
+from ._errors import LockCancelledError, LockError, LockTimeoutError, UnavailableError, from_client, from_reply, shows_data
+from ._link import Link, Steps
 from ._owner import Owner
 from ._request import LockKey, Request
-from ._resp import Command, ErrorReply, to_map
-from ._session import RETRY_S, Session
+from ._resp import Command
+from ._session import RETRY_S, Sessions
 
 # A loss is reported after this part of the lease. The rest is for clock drift, and for the work to stop.
 _TRUSTED_PART = 0.9
@@ -27,8 +28,6 @@ _WATCH_DELAY_S = 0.02
 _ORPHAN_CHECK_INTERVAL_S = 1
 _WAIT_MAX_S = 86_400
 
-T = TypeVar("T")
-Steps = Generator[float, None, T]
 State = Literal["waiting", "held", "ended"]
 
 
@@ -56,22 +55,28 @@ class Observer(Protocol):
 class Hold:
     """Only `check_lease` and `lose` may be called from outside of the driver."""
 
-    def __init__(self, session: Session, observer: Observer, request: Request, key: LockKey, owner: Owner, deadline: float) -> None:
+    def __init__(self, sessions: Sessions, observer: Observer, request: Request, key: LockKey, owner: Owner, deadline: float) -> None:
         self.key = key
         self.owner = owner
         self.name = (key.stored, owner.name)
         self.fence = 0
         self.state: State = "waiting"
-        self._session = session
-        self._observer = observer
-        self._request = request
+        self.is_finished = False
+        self.request = request
+        # Called once, when the lock is granted or the hold has finished.
+        self.on_change: list[Callback] = []
+        # More than one if the lock was entered again. The last one stays, so that it learns of a loss at the release.
+        self._observers = [observer]
         self._deadline = deadline
-        self._now = session.driver.now
+        self._driver = sessions.home.driver
+        self._now = self._driver.now
+        # The node renews the lock for the connection of this link.
+        self._home = Link(sessions.home, self)
+        # A renewal that hangs closes its connection, which must not cost other ephemeral locks theirs.
+        self._renewals = Link(sessions.regular, self) if request.is_ephemeral else self._home
+        self._max_hold_ends_at = math.inf
         self._lease = Lease(0, 0)
-        self._is_lost = False
-        self._connection: Connection | None = None
-        # Its last command has stalled, so the next one must neither delay other holds nor be delayed by them.
-        self._is_isolated = False
+        self.loss: str | None = None
         self._outcome: Outcome | None = None
         self._lost_outcome: Outcome | None = None
         self._has_unanswered_request = False
@@ -92,28 +97,49 @@ class Hold:
             while self._is_woken:
                 self._is_woken = False
                 self.check_lease()
+                if self.state == "held":
+                    self._check_ephemeral(self._home.connection)
                 due = next(self._steps, math.inf)
         finally:
             self._is_running = False
-        if self.state == "held" and not self._is_lost:
-            due = min(due, self._lease.time_at(_TRUSTED_PART))
-        self._timer = self._session.driver.call_at(due, self.wake) if due < math.inf else None
+        if self.state == "held" and not self.loss:
+            due = min(due, self._lease.time_at(_TRUSTED_PART), self._max_hold_ends_at)
+        self._timer = self._driver.call_at(due, self.wake) if due < math.inf else None
 
-    def end(self) -> None:
-        """Leaves the queue, or gives up the lock."""
-        if self.state != "ended":
-            self.check_lease()
+    def join(self, observer: Observer) -> None:
+        self._observers.append(observer)
+        if self.loss:
+            observer.on_loss(self, self.loss)
+
+    def start_max_hold(self) -> None:
+        """Begins to count the maximum hold time, unless an earlier observer has done so."""
+        if self._max_hold_ends_at == math.inf and self.request.max_hold_s < math.inf:
+            self._max_hold_ends_at = self._now() + self.request.max_hold_s
+            self.wake()
+
+    def leave(self, observer: Observer) -> None:
+        """The last observer leaves the queue, or gives up the lock."""
+        if self.state == "ended" or observer not in self._observers:
+            return
+        self.check_lease()
+        if len(self._observers) > 1:
+            self._observers.remove(observer)
+            observer.on_finish()
+        else:
             self.state = "ended"
             self.wake()
 
     def check_lease(self) -> None:
         """Timers are late while the driver is blocked, so whoever depends on the lease reads the clock."""
-        if self.state == "held" and self._now() >= self._lease.time_at(_TRUSTED_PART):
+        if self.state == "held" and self._now() >= self._max_hold_ends_at:
+            self.lose("it has reached its maximum hold time")
+        elif self.state == "held" and self._now() >= self._lease.time_at(_TRUSTED_PART):
             self.lose("its lease could not be renewed in time")
 
     def lose(self, reason: str) -> None:
-        self._is_lost = True
-        self._observer.on_loss(self, reason)
+        self.loss = self.loss or reason
+        for observer in self._observers.copy():
+            observer.on_loss(self, self.loss)
 
     def on_outcome(self, outcome: Outcome) -> None:
         if outcome.event == b"lost":
@@ -124,48 +150,57 @@ class Hold:
 
     def _run(self) -> Steps[None]:
         self.owner.keys.append(self.key.stored)
-        self._session.add_hold()
         try:
-            if connection := (yield from self._acquire()):
+            if (yield from self._acquire()):
                 self.state = "held"
-                self._observer.on_grant()
-                yield from self._keep(connection)
+                self._observers[0].on_grant()
+                self._report_change()
+                yield from self._keep()
         except Exception as error:  # noqa: BLE001 - the caller must not wait for ever
             if self._is("held"):
                 self.lose(repr(error))
             self.state = "ended"
-            self._observer.on_refusal(self, from_client(error))
+            self._observers[0].on_refusal(self, from_client(error))
         if self.fence or self._has_unanswered_request:
             yield from self._release()
-        self.owner.is_retired |= self._has_unanswered_request
+        if self._has_unanswered_request:
+            self.owner.retired_keys.add(self.key.stored)
         self.owner.keys.remove(self.key.stored)
-        if self._connection:
-            self._connection.detach(self)
-        self._session.remove_hold()
-        self._observer.on_finish()
+        self._home.close()
+        if self._renewals is not self._home:
+            self._renewals.close()
+        self.is_finished = True
+        for observer in self._observers:
+            observer.on_finish()
+        self._report_change()
 
-    def _acquire(self) -> Steps[Connection | None]:
-        """Returns the connection that has the lock, or None after a cancellation. Asking again is safe, and keeps the position in the queue."""
+    def _report_change(self) -> None:
+        callbacks, self.on_change = self.on_change, []
+        for callback in callbacks:
+            callback()
+
+    def _acquire(self) -> Steps[bool]:
+        """Returns False after a cancellation. Asking again is safe, and keeps the position in the queue."""
         while self._is("waiting"):
             asked_at = self._now()
             try:
-                connection = yield from self._connect()
+                connection = yield from self._home.connect()
                 is_granted = self._is("waiting") and (yield from self._ask(connection))
                 if not self._is("waiting"):
                     break
                 if is_granted:
                     if self._now() >= self._lease.time_at(0.5):
                         raise UnavailableError(f"the lease of {self.key} was half over when its grant arrived")
-                    return connection
-                # A wait ends early if the server caps it.
+                    return True
+                # A wait ends early if the server caps it, or does not queue.
                 if self._now() >= self._deadline:
-                    raise LockTimeoutError(f"the lock {self.key} was not free within {self._request.wait_s} s")
+                    raise LockTimeoutError(f"the lock {self.key} was not free within {self.request.wait_s} s")
                 yield from self._pause(min(asked_at + RETRY_S, self._deadline))
             except UnavailableError:
                 if self._now() > self._deadline + _RETRY_GRACE_S:
                     raise
                 yield from self._pause(self._now() + RETRY_S)
-        return None
+        return False
 
     def _ask(self, connection: Connection) -> Steps[bool]:
         """Makes one request, and follows it to its outcome even after a cancellation, because that may be a grant."""
@@ -174,30 +209,34 @@ class Hold:
         wait = (b"WAIT", b"%d" % wait_ms, b"ASYNC") if wait_ms > 0 else ()
         self._outcome = self._lost_outcome = None
         try:
-            acquire = (b"LOCK.ACQUIRE", *self.name, *self._request.options, *wait)
-            reply, lease = yield from self._call(connection, acquire, self._read_lease())
-            if reply is None:
+            fence, lease_ms = yield from self._home.call_for_lease((b"LOCK.ACQUIRE", *self.name, *self.request.options, *wait))
+            if fence is None:
                 return False
-            if reply:
-                self.fence = reply
-                yield from self._start_lease(connection, sent_at, lease)
+            if fence:
+                self.fence = fence
+                self._lease = Lease(sent_at, lease_ms / 1000)
                 return True
-            outcome = yield from self._await_outcome(connection)
-            if outcome.event == b"timeout":
+            if not (yield from self._await_grant(connection, sent_at)):
                 return False
-            if outcome.event == b"cancelled":
-                raise LockCancelledError(f"the wait for {self.key} was cancelled")
-            if outcome.event == b"failed":
-                raise from_reply(outcome.reason)
-            self.fence = outcome.fence or 0
-            self._lease = Lease(max(sent_at, outcome.polled_at), (outcome.ttl_ms or 0) / 1000)
-            if self._lease.time_at(1) - self._now() > self._request.ttl_s * 0.75 or not self._is("waiting"):
+            if self._lease.time_at(1) - self._now() > self.request.ttl_s * 0.75 or not self._is("waiting"):
                 return True
             # The lease may be nearly over, so work starts only on a new one.
-            return (yield from self._renew(connection)) or (yield from self._ask(connection))
+            return (yield from self._renew(self._home)) or (yield from self._ask(connection))
         except UnavailableError:
             self._has_unanswered_request = True
             raise
+
+    def _await_grant(self, connection: Connection, sent_at: float) -> Steps[bool]:
+        outcome = yield from self._await_outcome(connection)
+        if outcome.event == b"failed":
+            raise from_reply(outcome.reason)
+        if outcome.event == b"cancelled" and self._is("waiting") and not (yield from self._home.is_queuing_off()):
+            raise LockCancelledError(f"the wait for {self.key} was cancelled")
+        if outcome.event != b"granted":
+            return False
+        self.fence = outcome.fence or 0
+        self._lease = Lease(max(sent_at, outcome.polled_at), (outcome.ttl_ms or 0) / 1000)
+        return True
 
     def _await_outcome(self, connection: Connection) -> Steps[Outcome]:
         connection.watch(self)
@@ -210,84 +249,93 @@ class Hold:
             else:
                 is_cancel_sent = True
                 with contextlib.suppress(LockError):
-                    yield from self._call(connection, (b"LOCK.CANCEL", *self.name))
+                    yield from self._home.call((b"LOCK.CANCEL", *self.name))
         return self._outcome
 
-    def _keep(self, connection: Connection) -> Steps[None]:
+    def _keep(self) -> Steps[None]:
         """Renews the lease until the hold ends. The node does that too, but only a reply tells this process that the lock is still held."""
         yield self._now() + _WATCH_DELAY_S
         has_failed = False
         while self._is("held"):
-            connection.watch(self)
-            if (lost := self._lost_outcome) and lost.fence in (None, self.fence):
-                self.lose(f"the server reports {lost.reason!r}")
-            self._check_ephemeral(connection)
-            self._observer.end_if_orphaned()
+            connection = self._home.connection
+            assert connection
+            self._look_for_end(connection)
             due = min(self._lease.time_at(1 / 3), self._lease.start + _RENEWAL_INTERVAL_MAX_S)
-            if self._is_lost or not self._is("held") or (self._now() < due and not connection.failure and not has_failed):
-                yield min(math.inf if self._is_lost else due, self._now() + _ORPHAN_CHECK_INTERVAL_S)
+            if not self._is("held"):
+                break
+            if self.loss or (self._now() < due and not connection.failure and not has_failed):
+                yield min(self._forced_end_at() if self.loss else due, self._now() + _ORPHAN_CHECK_INTERVAL_S)
                 continue
             try:
-                if not self._request.is_ephemeral:
-                    connection = yield from self._connect()
-                if self._is("held") and not (yield from self._renew(connection)):
+                yield from self._renewals.connect(prefers_same=False)
+                if self._is("held") and not (yield from self._renew(self._renewals)):
                     self.lose("it has expired or was taken away")
                 has_failed = False
             except LockError as error:
                 if not has_failed:
                     logger.warning("the lock %s could not be renewed, which is tried again: %s", self.key, error)
                 has_failed = True
-                connection = self._connection or connection
-                if not connection.failure or not self._request.is_ephemeral:
-                    yield self._now() + RETRY_S
+                yield self._now() + RETRY_S
 
-    def _renew(self, connection: Connection) -> Steps[bool]:
-        """Starts a new lease, and binds a lock that is not ephemeral to this connection. Returns whether the lock is still held."""
+    def _look_for_end(self, connection: Connection) -> None:
+        if connection.is_ready:
+            connection.watch(self)
+        if (lost := self._lost_outcome) and lost.fence in (None, self.fence):
+            self.lose(f"the server reports {lost.reason!r}")
+        for observer in self._observers.copy():
+            observer.end_if_orphaned()
+        if self._now() >= self._forced_end_at():
+            self.check_lease()
+            self.state = "ended"
+
+    def _forced_end_at(self) -> float:
+        """After the maximum hold time, the work gets as long to stop as after any other loss."""
+        return self._max_hold_ends_at + self._lease.length_s * (1 - _TRUSTED_PART)
+
+    def _renew(self, link: Link) -> Steps[bool]:
+        """Starts a new lease, and binds a lock that is not ephemeral to the link's connection. Returns whether the lock is still held."""
         sent_at = self._now()
-        ttl_ms, fence = self._request.ttl_ms, b"%d" % self.fence
+        ttl_ms, fence = self.request.ttl_ms, b"%d" % self.fence
         renewal: Command = (b"LOCK.ACQUIRE", *self.name, b"TTL", ttl_ms, b"FENCE", fence, b"KEEPALIVE")
-        if self._request.is_ephemeral:
+        if self.request.is_ephemeral:
             renewal = (b"LOCK.EXTEND", *self.name, ttl_ms, b"FENCE", fence)
-        may_abandon = self._is("held") and not self._request.is_ephemeral and not self._is_isolated
-        reply, lease = yield from self._call(connection, renewal, self._read_lease(), may_abandon=may_abandon)
-        if reply:
-            yield from self._start_lease(connection, sent_at, lease)
-        return bool(reply)
-
-    def _read_lease(self) -> Command:
-        """The server may have capped the lease. `PTTL` is faster, but gives that of the longest holder, and waits for a master that hangs."""
-        if self._request.is_exclusive and self._session.has_one_upstream:
-            return (b"PTTL", self.key.stored)
-        return (b"LOCK.HOLDERS", self.key.stored, b"OWNER", self.owner.name)
-
-    def _start_lease(self, connection: Connection, sent_at: float, lease: Any) -> Steps[None]:
-        """`lease` is the reply to `_read_lease`. The user may lack the permission for `PTTL`."""
-        if isinstance(lease, ErrorReply):
-            (lease,) = yield from self._call(connection, (b"LOCK.HOLDERS", self.key.stored, b"OWNER", self.owner.name))
-        if isinstance(lease, list):
-            lease = to_map(lease[0])[b"ttl"] if lease else 0
-        self._lease = Lease(sent_at, min(max(lease, 0) / 1000, self._request.ttl_s))
+        try:
+            is_held, lease_ms = yield from link.call_for_lease(renewal, may_abandon=self._is("held"))
+        except LockError as error:
+            if shows_data(error):
+                return False
+            raise
+        if is_held:
+            self._lease = Lease(sent_at, lease_ms / 1000)
+        return bool(is_held)
 
     def _release(self) -> Steps[None]:
         """Retries for one lease, after which the lock has expired unless a node renews it."""
-        give_up_at = self._now() + self._request.ttl_s
+        give_up_at = self._now() + self.request.ttl_s
         # An unanswered request may have got another fence.
         fence = () if self._has_unanswered_request else (b"FENCE", b"%d" % self.fence)
-        was_held, own_connection, sent_count = self._lease.length_s > 0, self._connection, 0
+        was_held, own_connection, sent_count = self._lease.length_s > 0, self._home.connection, 0
+        link = self._renewals if self.loss else self._home
         while True:
             try:
                 self._check_ephemeral(own_connection)
-                connection = yield from self._connect()
+                yield from link.connect()
                 sent_count += 1
-                (reply,) = yield from self._call(connection, (b"LOCK.RELEASE", *self.name, *fence))
+                (reply,) = yield from link.call((b"LOCK.RELEASE", *self.name, *fence))
             except LockError as error:
                 self._check_ephemeral(own_connection)
-                if not isinstance(error, UnavailableError) or self._now() > give_up_at:
+                if shows_data(error):
+                    self.lose("it was no longer held at its release")
+                    return
+                # Giving up closes the connection, and an outage is no reason to cost its other ephemeral locks.
+                is_bound = self.request.is_ephemeral and own_connection is not None and not own_connection.failure
+                if not isinstance(error, UnavailableError) or (self._now() > give_up_at and not is_bound):
                     if self.fence:
                         logger.warning("the lock %s could not be released, and is left to expire: %s", self.key, error)
                     # The node must not go on renewing the lock. The other holds move to a new connection.
-                    self._session.disconnect()
-                    self.owner.is_retired = True
+                    if is_bound or not self.request.is_ephemeral:
+                        self._home.session.disconnect()
+                    self._has_unanswered_request = True
                     return
                 yield self._now() + RETRY_S
             else:
@@ -297,45 +345,8 @@ class Hold:
 
     def _check_ephemeral(self, connection: Connection | None) -> None:
         """The end of the connection can show only at the release, if the driver was blocked until then."""
-        if self._request.is_ephemeral and connection and connection.failure:
+        if self.request.is_ephemeral and connection and connection.failure:
             self.lose(f"it is ephemeral, and {connection.failure}")
-
-    def _connect(self) -> Steps[Connection]:
-        """Raises a `LockError` if this attempt fails."""
-        if self._connection:
-            self._connection.detach(self)
-        connection = self._connection = self._session.choose_connection(self._is_isolated)
-        connection.attach(self)
-        while not connection.is_ready and not connection.failure:
-            yield math.inf
-        if connection.failure:
-            raise from_client(connection.failure)
-        return connection
-
-    def _call(self, connection: Connection, *commands: Command, may_abandon: bool = False) -> Steps[list[Any]]:
-        """Sends the commands in one write, and raises the error of the first. `may_abandon` is for those that do no harm if they run late."""
-        sent_at = self._now()
-        replies: list[Any] = []
-
-        def on_reply(reply: Any) -> None:
-            replies.append(reply)
-            if len(replies) == len(commands):
-                self.wake()
-
-        if not connection.failure:
-            connection.send(commands, on_reply)
-        try:
-            while len(replies) < len(commands):
-                if connection.failure:
-                    raise UnavailableError(str(connection.failure))
-                if may_abandon and self._now() >= connection.stalls_at():
-                    raise UnavailableError("its reply is overdue")
-                yield connection.stalls_at() if may_abandon else math.inf
-        finally:
-            self._is_isolated = self._now() - sent_at >= STALL_S or (may_abandon and not replies and not connection.failure)
-        if isinstance(replies[0], ErrorReply):
-            raise from_reply(replies[0])
-        return replies
 
     def _pause(self, until: float) -> Steps[None]:
         while self._is("waiting") and self._now() < until:

@@ -13,14 +13,15 @@ import redis
 
 from . import _loop_driver, _nesting
 from ._acquisition import RELEASE_PATIENCE_S, Acquisition, Scope
-from ._driver import Driver
-from ._errors import LockLostError, UnavailableError
-from ._hold import Hold
-from ._request import Argument, Request
+from ._block import AsyncBlock, Block
+from ._driver import Callback, Driver
+from ._errors import LockLostError, LockTimeoutError, UnavailableError, shows_data
+from ._request import Argument, Keys, LockOptions, Request
 from ._thread_driver import ThreadDriver
-from ._typing import Self
+from ._typing import Self, Unpack
 
 T = TypeVar("T")
+L = TypeVar("L", bound="_BaseLock")
 
 
 class _Attribute(Generic[T]):
@@ -72,10 +73,11 @@ class AsyncLostEvent(asyncio.Event):
 class _BaseLock:
     """With several keys, `key`, `owner`, `fence` and `guard` are those of the first that the call has named."""
 
-    def __init__(self, driver: Driver, scope: Scope, request: Request, block: object = None) -> None:
+    def __init__(self, driver: Driver, scope: Scope, request: Request, block: object = None, parent: Optional[Acquisition] = None) -> None:
         # A program that drops the result of `acquire` may be at work all the same, and expect the lock to last for its `ttl`.
         self._acquisition = Acquisition(driver, scope, request, block or self, 0 if block else request.ttl_s)
         self._acquisition.thread = threading.get_ident()
+        self._parent = parent
 
     @_Attribute
     def key(self) -> bytes:
@@ -84,26 +86,35 @@ class _BaseLock:
 
     @_Attribute
     def owner(self) -> str:
-        return self._find_hold(self.key).owner.name.decode()
+        return self._acquisition.find_hold(self.key).owner.name.decode()
 
     @_Attribute
     def fence(self) -> int:
         """The fencing token, which is greater than that of every earlier holder."""
-        return self._find_hold(self.key).fence
+        return self._acquisition.find_hold(self.key).fence
 
     @_Attribute
     def fences(self) -> List[int]:
         """The fence of each key, in the order of the call."""
-        return [self._find_hold(key.stored).fence for key in self._acquisition.request.keys]
+        return [self._acquisition.find_hold(key.stored).fence for key in self._acquisition.request.keys]
 
-    def _find_hold(self, key: bytes) -> Hold:
-        return next(hold for hold in self._acquisition.holds if hold.key.stored == key)
+    def _prepare_start(self) -> Callable[[Callback], None]:
+        acquisition = self._acquisition
+        if self._parent:
+            return functools.partial(acquisition.start_through, self._parent)
+        return functools.partial(acquisition.start, _nesting.find_outer(acquisition))
+
+    def _nest(self, kind: Type[L], keys: Keys, options: LockOptions) -> Callable[[object], L]:
+        """Returns a function that creates a lock of this lock's owner, for a block or for None."""
+        parent = self._acquisition
+        request = Request(keys, options, parent.scope.to_stored)
+        return lambda block: kind(parent.driver, parent.scope, request, block, parent)
 
     async def _acquire_async(self) -> None:
         acquisition = self._acquisition
         try:
             await _nesting.wait_until_linked()
-            await _loop_driver.run(acquisition.driver, functools.partial(acquisition.start, _nesting.find_outer(acquisition)))
+            await _loop_driver.run(acquisition.driver, self._prepare_start())
             self._raise_refusal()
         except BaseException as error:
             await self._end_async(error)
@@ -130,16 +141,29 @@ class _BaseLock:
         if is_replaceable and (loss := self._acquisition.find_loss()):
             raise loss from error
 
-    @contextlib.contextmanager
-    def _raising_on_loss(self) -> Iterator[None]:
+    def _guard_command(self, name: str, *args: Argument) -> List[Argument]:
         self._raise_loss()
+        # The key can still be held, by another call that has entered it.
+        if self._acquisition.is_leaving:
+            error = LockLostError(f"the lock {self._acquisition.request.keys[0]} is lost: it was released")
+            error.key = self._acquisition.request.keys[0].given
+            raise error
+        return ["LOCK.GUARD", self.key, self.fence, name, *args]
+
+    @contextlib.contextmanager
+    def _raising_on_loss(self, is_wrong_type_a_loss: bool) -> Iterator[None]:
+        """`WRONGTYPE` from a guarded command can be about the command's own key."""
         try:
             yield
         except redis.ResponseError as error:
-            if str(error).startswith("FENCED "):
-                self._find_hold(self.key).lose(str(error))
+            if str(error).startswith("FENCED ") or (shows_data(error) and (is_wrong_type_a_loss or not _is_wrong_type(error))):
+                self._acquisition.find_hold(self.key).lose(str(error))
                 self._raise_loss()
             raise
+
+
+def _is_wrong_type(error: redis.ResponseError) -> bool:
+    return str(error).startswith("WRONGTYPE ")
 
 
 class Lock(_BaseLock):
@@ -149,8 +173,33 @@ class Lock(_BaseLock):
 
     def guard(self, name: str, *args: Argument) -> Any:
         """Runs a command, such as `guard("SET", key, value)`, only if the lock is still held. Otherwise it raises `LockLostError`."""
-        with self._raising_on_loss():
-            return self._acquisition.scope.client.execute_command("LOCK.GUARD", self.key, self.fence, name, *args)
+        execute = self._acquisition.scope.client.execute_command
+        try:
+            with self._raising_on_loss(is_wrong_type_a_loss=False):
+                return execute(*self._guard_command(name, *args))
+        except redis.ResponseError as error:
+            if _is_wrong_type(error):
+                with self._raising_on_loss(is_wrong_type_a_loss=True):
+                    execute("LOCK.HOLDERS", self.key)
+            raise
+
+    def hold(self, key: Keys, **options: Unpack[LockOptions]) -> Block[Lock]:
+        """Like `Locks.hold`, but for this lock's owner. A key that this lock has, or one taken through it, is entered again."""
+        return Block(self._nest(Lock, key, options), self._nest(AsyncLock, key, options))
+
+    def acquire(self, key: Keys, **options: Unpack[LockOptions]) -> Lock:
+        """Like `hold`, without a block."""
+        lock = self._nest(Lock, key, options)(None)
+        lock._acquire()
+        return lock
+
+    def try_acquire(self, key: Keys, **options: Unpack[LockOptions]) -> Optional[Lock]:
+        """Like `acquire`, but returns None if the lock is not free within `wait`, which is 0 by default."""
+        options.setdefault("wait", 0)
+        try:
+            return self.acquire(key, **options)
+        except LockTimeoutError:
+            return None
 
     def release(self) -> None:
         """Gives up the lock, from any thread. Raises `LockLostError` if it was lost meanwhile. A second release does nothing more."""
@@ -164,9 +213,8 @@ class Lock(_BaseLock):
         self._raise_loss(error)
 
     def _acquire(self) -> None:
-        acquisition = self._acquisition
         try:
-            self._thread_driver().run(functools.partial(acquisition.start, _nesting.find_outer(acquisition)))
+            self._thread_driver().run(self._prepare_start())
             self._raise_refusal()
         except BaseException as error:
             self._end(error)
@@ -193,8 +241,33 @@ class AsyncLock(_BaseLock):
 
     async def guard(self, name: str, *args: Argument) -> Any:
         """Runs a command, such as `guard("SET", key, value)`, only if the lock is still held. Otherwise it raises `LockLostError`."""
-        with self._raising_on_loss():
-            return await self._acquisition.scope.client.execute_command("LOCK.GUARD", self.key, self.fence, name, *args)
+        execute = self._acquisition.scope.client.execute_command
+        try:
+            with self._raising_on_loss(is_wrong_type_a_loss=False):
+                return await execute(*self._guard_command(name, *args))
+        except redis.ResponseError as error:
+            if _is_wrong_type(error):
+                with self._raising_on_loss(is_wrong_type_a_loss=True):
+                    await execute("LOCK.HOLDERS", self.key)
+            raise
+
+    def hold(self, key: Keys, **options: Unpack[LockOptions]) -> AsyncBlock[AsyncLock]:
+        """Like `AsyncLocks.hold`, but for this lock's owner. A key that this lock has, or one taken through it, is entered again."""
+        return AsyncBlock(self._nest(AsyncLock, key, options))
+
+    async def acquire(self, key: Keys, **options: Unpack[LockOptions]) -> AsyncLock:
+        """Like `hold`, without a block."""
+        lock = self._nest(AsyncLock, key, options)(None)
+        await lock._acquire_async()
+        return lock
+
+    async def try_acquire(self, key: Keys, **options: Unpack[LockOptions]) -> Optional[AsyncLock]:
+        """Like `acquire`, but returns None if the lock is not free within `wait`, which is 0 by default."""
+        options.setdefault("wait", 0)
+        try:
+            return await self.acquire(key, **options)
+        except LockTimeoutError:
+            return None
 
     async def release(self) -> None:
         """Gives up the lock, from any task. Raises `LockLostError` if it was lost meanwhile. A second release does nothing more."""

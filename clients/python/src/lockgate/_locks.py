@@ -25,7 +25,7 @@ class _BaseLocks:
     def __init__(self, client: Any, prefix: Key) -> None:
         if hasattr(client, "command_stack"):
             raise TypeError("locks need a client, and not its pipeline")
-        self._scope = Scope(client)
+        self._scope = Scope(client, self._to_stored)
         self._encode = client.get_encoder().encode
         self._prefix = bytes(self._encode(prefix))
 
@@ -57,12 +57,16 @@ class Locks(_BaseLocks):
             raise TypeError("Locks needs a redis.Redis or redis.RedisCluster; AsyncLocks is for redis.asyncio")
         super().__init__(client, prefix)
 
-    def hold(self, key: Keys, **options: Unpack[LockOptions]) -> Block:
+    def hold(self, key: Keys, **options: Unpack[LockOptions]) -> Block[Lock]:
         """Waits for the lock, renews it during the block, and releases it. Raises `LockLostError` if the lock was lost meanwhile.
 
         `key` can be a list of keys. The result also decorates functions, with or without `async`.
         """
-        return Block(self._scope, self._request(key, options))
+        request = self._request(key, options)
+        return Block(
+            lambda block: Lock(ThreadDriver.find(), self._scope, request, block),
+            lambda block: AsyncLock(ThreadDriver.find(), self._scope, request, block),
+        )
 
     def acquire(self, key: Keys, **options: Unpack[LockOptions]) -> Lock:
         """Waits for the lock, and renews it until its `release()`."""
@@ -107,12 +111,13 @@ class AsyncLocks(_BaseLocks):
             raise TypeError("AsyncLocks needs a redis.asyncio.Redis or redis.asyncio.RedisCluster; Locks is for threads")
         super().__init__(client, prefix)
 
-    def hold(self, key: Keys, **options: Unpack[LockOptions]) -> AsyncBlock:
+    def hold(self, key: Keys, **options: Unpack[LockOptions]) -> AsyncBlock[AsyncLock]:
         """Waits for the lock, renews it during the block, and releases it. Raises `LockLostError` if the lock was lost meanwhile.
 
         `key` can be a list of keys. The result also decorates an `async def`.
         """
-        return AsyncBlock(LoopDriver.find, self._scope, self._request(key, options))
+        request = self._request(key, options)
+        return AsyncBlock(lambda block: AsyncLock(LoopDriver.find(), self._scope, request, block))
 
     async def acquire(self, key: Keys, **options: Unpack[LockOptions]) -> AsyncLock:
         """Waits for the lock, and renews it until its `release()`."""

@@ -31,11 +31,14 @@ class Owner:
     def __init__(self) -> None:
         self.name = b"%b:%d" % (_name_process(os.getpid()), next(_numbers))
         self.keys: list[bytes] = []
-        # Set when a command with this name got no reply, and could still affect a later call.
-        self.is_retired = False
+        # The keys for which a command with this name got no reply, and could still affect a later call.
+        self.retired_keys: set[bytes] = set()
+
+    def can_take(self, key: bytes) -> bool:
+        return key not in self.keys and key not in self.retired_keys
 
     def can_nest(self, outer_key: bytes, key: bytes) -> bool:
-        return not self.is_retired and self.keys[-1:] == [outer_key] and key not in self.keys
+        return self.keys[-1:] == [outer_key] and self.can_take(key)
 
 
 if hasattr(os, "register_at_fork"):

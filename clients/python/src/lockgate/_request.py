@@ -16,6 +16,8 @@ class LockOptions(TypedDict, total=False):
     """The longest wait in seconds: 30 by default, 0 for a single try, or `math.inf`."""
     ttl: float
     """The lease in seconds, 30 by default. It is renewed while the lock is held, and bounds how long a crashed holder keeps it."""
+    max_hold: float
+    """The longest time in seconds for which the lock is renewed. It then counts as lost, and is released a tenth of its lease later."""
     priority: Optional[Literal["low", "normal", "high", "critical", 0, 1, 2, 3]]
     shared: bool
     """Holds the lock beside other shared holders."""
@@ -54,6 +56,10 @@ class Request:
             raise ValueError("wait must be at least 0 seconds; math.inf waits without a limit")
         if not isinstance(self.ttl_s, (int, float)) or not 0 < self.ttl_s < math.inf:
             raise ValueError("ttl must be a positive number of seconds")
+        self.max_hold_s = options.get("max_hold", math.inf)
+        if not isinstance(self.max_hold_s, (int, float)) or not self.max_hold_s > 0:
+            raise ValueError("max_hold must be a positive number of seconds")
+        self.mode = (bool(options.get("shared")), options.get("limit"), options.get("permits") or 1)
         self.ttl_ms = b"%d" % math.ceil(self.ttl_s * 1000)
         self.is_exclusive = not options.get("shared") and options.get("limit") is None
         self.is_ephemeral = bool(options.get("ephemeral"))
@@ -64,3 +70,7 @@ class Request:
                 self.options += [name.upper().encode(), value if isinstance(value, bytes) else str(value).encode()]
         if options.get("shared"):
             self.options.append(b"SHARED")
+
+    def covers(self, other: "Request") -> bool:
+        """Whether a hold of this request gives all that `other` asks for."""
+        return self.is_exclusive or self.mode == other.mode

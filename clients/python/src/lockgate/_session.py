@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import itertools
 import os
-from typing import Any
+from typing import Any, NamedTuple
 
 from ._connection import Connection
 from ._driver import Driver, logger
 
 # The pause between attempts to connect, or to repeat a command that could not be served.
 RETRY_S = 0.1
-_CONNECTIONS_MAX = 32
+_CONNECTIONS_MAX = 64
+# For this long after a stall, each command gets a connection on which no other is unanswered.
+_ISOLATION_S = 6
 # A session ends with its last connection, and the next one must not begin with the same node.
 _session_numbers = itertools.count()
 
@@ -26,13 +28,12 @@ class Session:
 
     def __init__(self, driver: Driver, client: Any, key: tuple[int, bool]) -> None:
         self.driver = driver
-        self.has_one_upstream: bool | None = None
         self._client = client
         self._key = key
         # Starting from the process ID spreads processes over the nodes.
         self._turns = itertools.count(os.getpid() + next(_session_numbers))
         self._connections: list[Connection] = []
-        self._reserved: set[Connection] = set()
+        self._isolates_until = 0.0
         self._last_failed: Connection | None = None
         self._is_interrupted = False
         self._hold_count = 0
@@ -44,22 +45,20 @@ class Session:
         key = (identify(client), is_ephemeral)
         return driver.sessions.get(key) or driver.sessions.setdefault(key, cls(driver, client, key))
 
-    def choose_connection(self, is_isolated: bool) -> Connection:
-        """With `is_isolated`, one that no other hold uses. It may not be ready yet, or have just failed."""
+    def choose_connection(self, preferred: Connection | None) -> Connection:
+        """It may not be ready yet, or have just failed. `preferred` is taken if it is as good as any."""
         now = self.driver.now()
-        is_full = len(self._connections) >= _CONNECTIONS_MAX
-        for connection in self._connections:
-            is_reserved = connection in self._reserved
-            is_suitable = is_full or (is_reserved and not connection.listeners if is_isolated else not is_reserved)
-            if is_suitable and now < connection.stalls_at():
-                return connection
-        if is_full:
-            return self._connections[0]
+        flowing = [connection for connection in self._connections if now < connection.stalls_at()]
+        if len(flowing) < len(self._connections):
+            self._isolates_until = now + _ISOLATION_S
+        suitable = [connection for connection in flowing if now >= self._isolates_until or not connection.count_load()]
+        if suitable:
+            return preferred if preferred and preferred in suitable else suitable[0]
+        if len(self._connections) >= _CONNECTIONS_MAX:
+            return min(flowing or self._connections, key=Connection.count_load)
         if self._last_failed and now < self._last_failed.opened_at + RETRY_S:
             return self._last_failed
         self._connections.append(Connection(self.driver, self, self._client, next(self._turns)))
-        if is_isolated:
-            self._reserved.add(self._connections[-1])
         return self._connections[-1]
 
     def add_hold(self) -> None:
@@ -85,7 +84,6 @@ class Session:
 
     def on_close(self, connection: Connection) -> None:
         self._connections.remove(connection)
-        self._reserved.discard(connection)
         if connection.listeners:
             self._last_failed = connection
             if not self._is_interrupted:
@@ -100,3 +98,14 @@ class Session:
             self.disconnect()
         if not self._connections and self.driver.sessions.get(self._key) is self:
             del self.driver.sessions[self._key]
+
+
+class Sessions(NamedTuple):
+    """Those of one hold. They differ only if it is ephemeral."""
+
+    home: Session
+    regular: Session
+
+    @classmethod
+    def find(cls, driver: Driver, client: Any, is_ephemeral: bool) -> Sessions:
+        return cls(Session.find(driver, client, is_ephemeral), Session.find(driver, client, is_ephemeral=False))
