@@ -1,13 +1,13 @@
 import { DeadlockError, type LockLostError, LockTimeoutError, withKey } from "./errors.js";
-import { DELAY_MAX_MS, Hold } from "./hold.js";
+import { DELAY_MAX_MS, Hold, type Observer, reportLoss } from "./hold.js";
 import type { Logger } from "./logger.js";
 import type { Caller } from "./nesting.js";
 import { Owner } from "./owner.js";
 import type { LockKey, Request } from "./request.js";
-import type { Session } from "./session.js";
+import type { Sessions } from "./session.js";
 
 /** The holds of one call, which are granted, lost and ended together. It takes its keys in sorted order, so that two calls cannot deadlock. */
-export class Acquisition {
+export class Acquisition implements Observer {
   readonly request: Request;
   readonly holds: Hold[] = [];
   isHeld = false;
@@ -15,19 +15,23 @@ export class Acquisition {
   /** Aborted at a loss, and by the call's own signal. */
   readonly #controller = new AbortController();
   readonly #client: object;
-  readonly #session: Session;
+  readonly #sessions: Sessions;
   readonly #logger: Logger;
   /** Keeps the process alive, which no socket or timer of a hold does. */
   readonly #keepAlive = setInterval(() => undefined, DELAY_MAX_MS);
+  /** The holds of this call and of all that are related to it by nesting through a lock, by their keys. Only these can be entered again. */
+  #family = new Map<string, Hold>();
+  /** Ends a wait for another call of the family. */
+  #interrupt: (() => void) | undefined;
   #cancellation: { reason: unknown } | undefined;
   readonly #onAbort = () => {
     this.cancel(this.request.signal?.reason);
     this.#controller.abort(this.request.signal?.reason);
   };
 
-  constructor(client: object, session: Session, request: Request, logger: Logger) {
+  constructor(client: object, sessions: Sessions, request: Request, logger: Logger) {
     this.#client = client;
-    this.#session = session;
+    this.#sessions = sessions;
     this.request = request;
     this.#logger = logger;
     request.signal?.addEventListener("abort", this.#onAbort);
@@ -37,38 +41,45 @@ export class Acquisition {
     return this.#controller.signal;
   }
 
-  /** Resolves when work can start. `end` has to follow in any case. */
-  async start(caller: Caller): Promise<void> {
+  /** Resolves when work can start. `end` has to follow in any case. `origin` is the lock through which the call was made, if there is one. */
+  async start(origin: Caller | Acquisition): Promise<void> {
     const deadline = performance.now() + this.request.waitMs;
-    let outer = caller.isInBlock ? (await this.#findWaitingBlocks(caller)).at(-1)?.holds.at(-1) : undefined;
+    const caller = origin instanceof Acquisition ? undefined : origin;
+    let givenOwner: Owner | undefined;
+    if (origin instanceof Acquisition) {
+      origin.throwUnlessHeld();
+      givenOwner = origin.findHold(origin.request.keys[0]).owner;
+      this.#family = origin.#family;
+    }
+    let outer = caller?.isInBlock ? (await this.#findWaitingBlocks(caller)).at(-1)?.holds.at(-1) : undefined;
     for (const key of this.request.sortedKeys()) {
-      if (this.#cancellation) break;
-      const owner = outer?.owner.canNest(outer.key.stored, key.stored) ? outer.owner : new Owner();
-      const onLoss = (loss: LockLostError) => this.#onLoss(loss);
-      outer = new Hold({ session: this.#session, request: this.request, key, owner, deadline, logger: this.#logger, onLoss });
-      this.holds.push(outer);
       try {
-        await outer.granted;
+        while (this.#family.has(key.stored) && !this.#cancellation && !this.#enterAgain(key)) await this.#awaitChange(key, deadline);
+        if (this.#cancellation) break;
+        if (!this.#family.has(key.stored)) await this.#addHold(key, chooseOwner(key, givenOwner, outer), deadline).granted;
+        outer = this.holds.at(-1);
       } catch (error) {
-        throw withKey(await this.#explain(error, key, caller), key.given);
+        throw withKey(caller ? await this.#explain(error, key, caller) : error, key.given);
       }
     }
     if (this.#cancellation) throw withKey(this.#cancellation.reason, this.request.keys[0].given);
     this.signal.throwIfAborted();
     this.isHeld = true;
+    for (const hold of this.holds) hold.startMaxHold();
   }
 
   /** Ends the wait, unless the locks are already granted. */
   cancel(reason: unknown): void {
     this.#cancellation ??= { reason };
     this.holds.at(-1)?.cancel(reason);
+    this.#interrupt?.();
   }
 
   /** Leaves the queue, or gives up the locks. */
   async end(): Promise<void> {
     this.isHeld = false;
     this.#keepAlive.ref();
-    await Promise.all(this.holds.map((hold) => hold.end()));
+    await Promise.all(this.holds.map((hold) => hold.leave(this)));
     clearInterval(this.#keepAlive);
     this.request.signal?.removeEventListener("abort", this.#onAbort);
   }
@@ -87,9 +98,51 @@ export class Acquisition {
     if (this.loss) throw this.loss;
   }
 
-  #onLoss(loss: LockLostError): void {
+  /** After a release the key can still be held, by another call that has entered it. */
+  throwUnlessHeld(): void {
+    this.throwIfLost();
+    if (!this.isHeld) throw reportLoss(this.request.keys[0], "it was released");
+  }
+
+  /** Tells only this call, and no other that has entered its keys. */
+  lose(reason: string): void {
+    if (!this.loss) this.onLoss(reportLoss(this.request.keys[0], reason, this.#logger));
+  }
+
+  onLoss(loss: LockLostError): void {
     this.loss ??= loss;
     this.#controller.abort(loss);
+  }
+
+  #addHold(key: LockKey, owner: Owner, deadline: number): Hold {
+    const hold = new Hold({ sessions: this.#sessions, request: this.request, key, owner, deadline, logger: this.#logger }, this);
+    this.holds.push(hold);
+    this.#family.set(key.stored, hold);
+    void hold.finished.then(() => this.#family.delete(key.stored));
+    return hold;
+  }
+
+  /** Returns false if another call of the family is taking the key, or giving it up. */
+  #enterAgain(key: LockKey): boolean {
+    const hold = this.#family.get(key.stored);
+    if (hold?.state !== "held") return false;
+    if (!hold.request.covers(this.request)) throw new DeadlockError(`the owner of the lock ${key.quoted} already holds it in another mode`);
+    this.holds.push(hold);
+    hold.join(this);
+    return true;
+  }
+
+  async #awaitChange(key: LockKey, deadline: number): Promise<void> {
+    const hold = this.#family.get(key.stored) as Hold;
+    const leftMs = deadline - performance.now();
+    if (leftMs <= 0) throw new LockTimeoutError(`the lock ${key.quoted} was not free within ${String(this.request.waitMs)} ms`);
+    let timer: NodeJS.Timeout | undefined;
+    await new Promise<void>((resolve) => {
+      this.#interrupt = resolve;
+      timer = setTimeout(resolve, Math.min(leftMs, DELAY_MAX_MS));
+      void (hold.state === "waiting" ? hold.granted : hold.finished).then(resolve, () => resolve());
+    });
+    clearTimeout(timer);
   }
 
   async #findWaitingBlocks(caller: Caller): Promise<Acquisition[]> {
@@ -104,4 +157,9 @@ export class Acquisition {
     if (!(await this.#findWaitingBlocks(caller)).some(isInTheWay)) return error;
     return new DeadlockError(`the lock ${key.quoted} is held by an enclosing block, and locks are not re-entrant`);
   }
+}
+
+function chooseOwner(key: LockKey, given: Owner | undefined, outer: Hold | undefined): Owner {
+  if (given?.canTake(key.stored)) return given;
+  return outer?.owner.canNest(outer.key.stored, key.stored) ? outer.owner : new Owner();
 }

@@ -27,11 +27,12 @@ export interface Adapter {
 
 interface Ioredis {
   isCluster: boolean;
-  options: { keyPrefix?: string; db?: number; sentinels?: unknown };
+  options: { keyPrefix?: string; db?: number; sentinels?: unknown; enableAutoPipelining?: boolean };
   condition?: { select: number } | null;
   connector?: { sentinelIterator?: { sentinels: unknown } };
   stream?: { unref(): void; destroy(): void };
   call(...command: Argument[]): Promise<unknown>;
+  pipeline(): { call(...command: Argument[]): { exec(): Promise<[[Error | null, unknown]]> } };
   nodes(role: "master"): Ioredis[];
   duplicate(overrides: object): Ioredis;
   on(event: string, listener: (error?: unknown) => void): void;
@@ -88,14 +89,22 @@ function roundRobin(): <T>(nodes: T[]) => T {
   };
 }
 
+/** With auto-pipelining, early versions of ioredis 5 leave out the name of the command that `call` gets. An explicit pipeline keeps it. */
+async function callIoredis(client: Ioredis, command: Argument[]): Promise<unknown> {
+  if (!client.options.enableAutoPipelining) return client.call(...command);
+  const [[error, reply]] = await client.pipeline().call(...command).exec();
+  if (error) throw error;
+  return reply;
+}
+
 function adaptIoredis(client: Ioredis): Adapter {
   const pick = roundRobin();
   return {
     keyPrefix: client.options.keyPrefix ?? "",
-    call: (command) => client.call(...command.map(toClientArgument)),
+    call: (command) => callIoredis(client, command.map(toClientArgument)),
     async createTransport(onEnd) {
       // A cluster client learns its nodes when it connects.
-      if (client.isCluster && client.nodes("master").length === 0) await client.call("PING");
+      if (client.isCluster && client.nodes("master").length === 0) await callIoredis(client, ["PING"]);
       const model = client.isCluster ? pick(client.nodes("master")) : client;
       const own = model.duplicate({
         db: model.condition?.select ?? model.options.db,

@@ -20,11 +20,6 @@ export interface Listener {
   onDisconnect(): void;
 }
 
-export interface Upstream {
-  /** Whether it is neither a cluster nor a quorum. The first connection finds out. */
-  isOneServer?: boolean;
-}
-
 /** Replies come in order, so a command for a master that hangs delays all later ones. After this long, others use another connection. */
 export const STALL_MS = 300;
 const POLL_WAIT_MS = 1000;
@@ -49,6 +44,8 @@ export function toMap(reply: unknown): Record<string, unknown> {
 export class Connection {
   /** Why the connection has ended. */
   failure: LockError | undefined;
+  /** The node is of version 0.4.0 or earlier. */
+  lacksWithTtl = false;
   /** Resolves after the handshake, or after its failure. */
   readonly settled: Promise<void>;
   readonly openedAt = performance.now();
@@ -59,25 +56,29 @@ export class Connection {
   #transport: Transport | undefined;
   /** The calls without a reply, except for the poll. */
   #callCount = 0;
+  /** A hold has chosen the connection, and is about to send a command. */
+  #isClaimed = false;
   #quietSince = 0;
   /** Counted in ticks, so that a blocked event loop is not taken for a silent node. */
   #silentSeconds = 0;
   #idleSeconds = 0;
 
-  constructor(createTransport: (onEnd: (error: unknown) => void) => Promise<Transport>, onClose: () => void, upstream: Upstream) {
+  constructor(createTransport: (onEnd: (error: unknown) => void) => Promise<Transport>, onClose: () => void) {
     this.#onClose = onClose;
     const close = (error: unknown) => this.close(error);
-    this.settled = this.#untilClosed(this.#open(createTransport(close), upstream)).then(() => void this.#poll().catch(close), close);
+    this.settled = this.#untilClosed(this.#open(createTransport(close))).then(() => void this.#poll().catch(close), close);
   }
 
   attach(listener: Listener): void {
     this.listeners.set(listener.name, listener);
+    this.#isClaimed = true;
     this.#idleSeconds = 0;
     idleConnections.delete(this);
   }
 
   detach(listener: Listener): void {
     this.listeners.delete(listener.name);
+    this.#isClaimed = false;
     if (this.listeners.size > 0 || this.failure) return;
     const [oldest] = idleConnections.add(this);
     if (idleConnections.size > IDLE_CONNECTIONS_MAX) oldest?.close();
@@ -85,12 +86,22 @@ export class Connection {
 
   /** Rejects with a `LockError`. */
   async call(...command: string[]): Promise<unknown> {
+    this.#isClaimed = false;
     if (this.#callCount++ === 0) this.#quietSince = performance.now();
     try {
       return await this.#send(command);
     } finally {
       this.#callCount--;
     }
+  }
+
+  hasCalls(): boolean {
+    return this.#callCount > 0;
+  }
+
+  /** How many commands a new one would have to wait for. */
+  countLoad(): number {
+    return this.#callCount + Number(this.#isClaimed);
   }
 
   stallsAt(): number {
@@ -129,7 +140,7 @@ export class Connection {
     });
   }
 
-  async #open(created: Promise<Transport>, upstream: Upstream): Promise<void> {
+  async #open(created: Promise<Transport>): Promise<void> {
     const transport = await created;
     if (this.failure) return;
     this.#transport = transport;
@@ -140,9 +151,6 @@ export class Connection {
       if (this.failure as LockError | undefined) transport.destroy();
     }
     await this.#checkServer();
-    if (upstream.isOneServer !== undefined) return;
-    const health = await this.#send(["LOCK.HEALTH"]).catch(() => []);
-    if (!this.failure) upstream.isOneServer = (toMap(health).upstreams as unknown[] | undefined)?.length === 1;
   }
 
   async #checkServer(): Promise<void> {

@@ -36,6 +36,11 @@ export function fromReply(text: string): LockError {
   return Object.assign(new Type(text), { code });
 }
 
+/** Whether the key holds something that is no lock, so that nobody holds it. */
+export function showsData(error: unknown): boolean {
+  return /^WRONGTYPE |^ERR .* is not a lock$/s.test(describe(error));
+}
+
 /** Returns a copy of a `LockError`, because the failure of a connection goes to the calls of many keys. Anything else stays as it is. */
 export function withKey(error: unknown, key: string): unknown {
   if (!(error instanceof LockError) || error.key !== undefined) return error;

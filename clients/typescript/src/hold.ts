@@ -1,9 +1,10 @@
-import { type Connection, type Listener, type Outcome, STALL_MS, toMap } from "./connection.js";
-import { describe, fromReply, LockCancelledError, LockLostError, LockTimeoutError, UnavailableError } from "./errors.js";
+import type { Connection, Listener, Outcome } from "./connection.js";
+import { describe, fromReply, LockCancelledError, LockLostError, LockTimeoutError, showsData, UnavailableError } from "./errors.js";
+import { Link } from "./link.js";
 import type { Logger } from "./logger.js";
 import type { Owner } from "./owner.js";
 import type { LockKey, Request } from "./request.js";
-import { RETRY_MS, type Session } from "./session.js";
+import { RETRY_MS, type Sessions } from "./session.js";
 
 /** A loss is reported after this part of the lease. The rest is for clock drift, and for the block to stop. */
 const TRUSTED_PART = 0.9;
@@ -16,14 +17,24 @@ const RELEASE_PATIENCE_MS = 2000;
 export const DELAY_MAX_MS = 2 ** 31 - 1;
 
 export interface HoldSettings {
-  readonly session: Session;
+  readonly sessions: Sessions;
   readonly request: Request;
   readonly key: LockKey;
   readonly owner: Owner;
   /** The end of the wait. */
   readonly deadline: number;
   readonly logger: Logger;
-  readonly onLoss: (loss: LockLostError) => void;
+}
+
+/** A call that has the hold. */
+export interface Observer {
+  onLoss(loss: LockLostError): void;
+}
+
+export function reportLoss(key: LockKey, reason: string, logger?: Logger): LockLostError {
+  const loss = Object.assign(new LockLostError(`the lock ${key.quoted} is lost: ${reason}`), { key: key.given });
+  logger?.warn(loss.message);
+  return loss;
 }
 
 /** The connections whose end has been logged, and those that are logged as their replacement. */
@@ -36,16 +47,22 @@ export class Hold implements Listener {
   readonly name: string;
   /** Resolves when work can start. */
   readonly granted: Promise<void>;
+  /** Resolves when the server has confirmed the release, or the hold has given up. */
+  readonly finished: Promise<void>;
+  readonly request: Request;
   fence = 0;
   state: "waiting" | "held" | "ended" = "waiting";
   readonly #settings: HoldSettings;
   #loss: LockLostError | undefined;
   #wasGranted = false;
-  #connection: Connection | undefined;
-  /** Its last command has stalled, so the next one must neither delay other holds nor be delayed by them. */
-  #isIsolated = false;
+  /** More than one if the lock was entered again. The last one stays, so that it learns of a loss at the release. */
+  readonly #observers = new Set<Observer>();
+  /** The node renews the lock for the connection of this link. */
+  readonly #home: Link;
+  /** A renewal that hangs closes its connection, which must not cost other ephemeral locks theirs. */
+  readonly #renewals: Link;
+  #maxHoldEndsAt = Infinity;
   #isDisconnected = false;
-  readonly #finished: Promise<void>;
   #rejectGrant: (reason: unknown) => void = () => undefined;
   #wake: (() => void) | undefined;
   #outcome: Outcome | undefined;
@@ -56,19 +73,23 @@ export class Hold implements Listener {
   #leaseMs = 0;
   #lossTimer: NodeJS.Timeout | undefined;
 
-  constructor(settings: HoldSettings) {
+  constructor(settings: HoldSettings, observer: Observer) {
     this.#settings = settings;
     this.key = settings.key;
     this.owner = settings.owner;
     this.name = `${this.owner.name} ${this.key.stored}`;
     this.owner.add(this.key.stored);
-    settings.session.addHold();
+    this.request = settings.request;
+    this.#observers.add(observer);
+    const { regular, ephemeral } = settings.sessions;
+    this.#renewals = new Link(regular, this, this.key.stored, this.owner.name);
+    this.#home = this.request.isEphemeral ? new Link(ephemeral, this, this.key.stored, this.owner.name) : this.#renewals;
     let resolveGrant: () => void = () => undefined;
     this.granted = new Promise((resolve, reject) => {
       resolveGrant = resolve;
       this.#rejectGrant = reject;
     });
-    this.#finished = this.#run(resolveGrant);
+    this.finished = this.#run(resolveGrant);
   }
 
   /** Ends the wait, unless the lock is already granted. */
@@ -79,27 +100,46 @@ export class Hold implements Listener {
     this.#wake?.();
   }
 
-  /** Gives up the lock. */
-  async end(): Promise<void> {
+  join(observer: Observer): void {
+    this.#observers.add(observer);
+    if (this.#loss) observer.onLoss(this.#loss);
+  }
+
+  /** Begins to count the maximum hold time, unless an earlier observer has done so. */
+  startMaxHold(): void {
+    if (this.#maxHoldEndsAt < Infinity || this.request.maxHoldMs === Infinity) return;
+    this.#maxHoldEndsAt = performance.now() + this.request.maxHoldMs;
+    this.#startLossTimer();
+  }
+
+  /** The last observer gives up the lock. */
+  async leave(observer: Observer): Promise<void> {
+    if (!this.#observers.has(observer)) return;
     this.checkLease();
+    if (this.#observers.size > 1) {
+      this.#observers.delete(observer);
+      return;
+    }
     this.state = "ended";
     clearTimeout(this.#lossTimer);
     this.#wake?.();
     let timer: NodeJS.Timeout | undefined;
-    await Promise.race([this.#finished, new Promise((resolve) => (timer = setTimeout(resolve, RELEASE_PATIENCE_MS)))]);
+    await Promise.race([this.finished, new Promise((resolve) => (timer = setTimeout(resolve, RELEASE_PATIENCE_MS)))]);
     clearTimeout(timer);
   }
 
   /** Timers are late while the event loop is blocked, so whoever depends on the lease reads the clock. */
   checkLease(): void {
-    if (this.state === "held" && this.#timeUntil(TRUSTED_PART) <= 0) this.lose("its lease could not be renewed in time");
+    if (this.state !== "held") return;
+    if (performance.now() >= this.#maxHoldEndsAt) this.lose("it has reached its maximum hold time");
+    else if (this.#timeUntil(TRUSTED_PART) <= 0) this.lose("its lease could not be renewed in time");
   }
 
   lose(reason: string): LockLostError {
     if (!this.#loss) {
-      this.#loss = Object.assign(new LockLostError(`the lock ${this.key.quoted} is lost: ${reason}`), { key: this.key.given });
-      this.#settings.logger.warn(this.#loss.message);
-      this.#settings.onLoss(this.#loss);
+      this.#loss = reportLoss(this.key, reason, this.#settings.logger);
+      for (const observer of [...this.#observers]) observer.onLoss(this.#loss);
+      if (this.#is("held")) this.#wake?.();
     }
     return this.#loss;
   }
@@ -111,35 +151,35 @@ export class Hold implements Listener {
   }
 
   onDisconnect(): void {
-    if (!this.#isDisconnected) this.#logOnce("warn", this.#connection?.failure?.message ?? "");
+    const failed = this.#home.connection?.failure ? this.#home.connection : this.#renewals.connection;
+    if (!this.#isDisconnected) this.#logOnce("warn", failed, failed?.failure?.message ?? "");
+    if (this.#is("held")) this.#checkEphemeral(this.#home.connection);
     this.#isDisconnected = true;
     this.#wake?.();
   }
 
   async #run(resolveGrant: () => void): Promise<void> {
     try {
-      const connection = await this.#acquire();
-      if (connection) {
+      if (await this.#acquire()) {
         resolveGrant();
-        await this.#keep(connection);
+        await this.#keep();
       }
     } catch (error) {
       this.cancel(error);
     }
     if (this.fence !== 0 || this.#hasUnansweredRequest) await this.#release();
-    if (this.#hasUnansweredRequest) this.owner.retire();
+    if (this.#hasUnansweredRequest) this.owner.retire(this.key.stored);
     this.owner.remove(this.key.stored);
-    this.#connection?.detach(this);
-    this.#settings.session.removeHold();
+    for (const link of new Set([this.#home, this.#renewals])) link.close();
   }
 
-  /** Returns the connection that has the lock, or nothing after a cancellation. Asking again is safe, and keeps the position in the queue. */
-  async #acquire(): Promise<Connection | undefined> {
+  /** Returns false after a cancellation. Asking again is safe, and keeps the position in the queue. */
+  async #acquire(): Promise<boolean> {
     const { request, deadline } = this.#settings;
     while (this.#is("waiting")) {
       const askedAt = performance.now();
       try {
-        const connection = await this.#connect();
+        const connection = await this.#connect(this.#home, true);
         const isGranted = this.#is("waiting") && (await this.#ask(connection));
         if (!this.#is("waiting")) break;
         if (isGranted) {
@@ -147,9 +187,9 @@ export class Hold implements Listener {
           this.state = "held";
           this.#wasGranted = true;
           this.#startLossTimer();
-          return connection;
+          return true;
         }
-        // A wait ends early if the server caps it.
+        // A wait ends early if the server caps it, or does not queue.
         if (performance.now() >= deadline) throw new LockTimeoutError(`the lock ${this.key.quoted} was not free within ${String(request.waitMs)} ms`);
         await this.#sleep(Math.min(askedAt + RETRY_MS, deadline) - performance.now());
       } catch (error) {
@@ -157,7 +197,7 @@ export class Hold implements Listener {
         await this.#sleep(RETRY_MS);
       }
     }
-    return undefined;
+    return false;
   }
 
   /** Makes one request, and follows it to its outcome even after a cancellation, because that may be a grant. */
@@ -169,27 +209,33 @@ export class Hold implements Listener {
     this.#outcome = undefined;
     this.#lostOutcome = undefined;
     try {
-      const { reply, lease } = await this.#callAndReadLease(connection, "LOCK.ACQUIRE", [...request.options, ...wait]);
-      if (reply === null) return false;
-      if (reply === 0) {
-        const outcome = await this.#awaitOutcome(connection);
-        if (outcome.event === "timeout") return false;
-        if (outcome.event === "cancelled") throw new LockCancelledError(`the wait for ${this.key.quoted} was cancelled`);
-        if (outcome.event === "failed") throw fromReply(outcome.reason ?? "ERR");
-        this.fence = outcome.fence ?? 0;
-        this.#leaseStart = Math.max(sentAt, outcome.polledAt);
-        this.#leaseMs = outcome.ttl ?? 0;
-        // Otherwise the lease may be nearly over, and a repeat starts a new one.
-        if (this.#timeUntil(1) > request.ttlMs * 0.75 || !this.#is("waiting")) return true;
-        return (await this.#renew(connection)) || (await this.#ask(connection));
+      const { number, leaseMs } = await this.#home.callForLease("LOCK.ACQUIRE", [...request.options, ...wait], false);
+      if (number === null) return false;
+      if (number !== 0) {
+        this.fence = number;
+        this.#startLease(sentAt, leaseMs);
+        return true;
       }
-      this.fence = reply;
-      this.#startLease(sentAt, await lease);
-      return true;
+      if (!(await this.#awaitGrant(connection, sentAt))) return false;
+      if (this.#timeUntil(1) > request.ttlMs * 0.75 || !this.#is("waiting")) return true;
+      // The lease may be nearly over, so work starts only on a new one.
+      return (await this.#renew(this.#home)) || (await this.#ask(connection));
     } catch (error) {
       if (error instanceof UnavailableError) this.#hasUnansweredRequest = true;
       throw error;
     }
+  }
+
+  async #awaitGrant(connection: Connection, sentAt: number): Promise<boolean> {
+    const outcome = await this.#awaitOutcome(connection);
+    if (outcome.event === "failed") throw fromReply(outcome.reason ?? "ERR");
+    if (outcome.event === "cancelled" && this.#is("waiting") && !(await this.#home.isQueuingOff())) {
+      throw new LockCancelledError(`the wait for ${this.key.quoted} was cancelled`);
+    }
+    if (outcome.event !== "granted") return false;
+    this.fence = outcome.fence ?? 0;
+    this.#startLease(Math.max(sentAt, outcome.polledAt), outcome.ttl ?? 0);
+    return true;
   }
 
   async #awaitOutcome(connection: Connection): Promise<Outcome> {
@@ -200,116 +246,102 @@ export class Hold implements Listener {
         await this.#sleep();
       } else {
         isCancelSent = true;
-        await this.#call(connection, "LOCK.CANCEL", []).catch(() => undefined);
+        await this.#home.call("LOCK.CANCEL", []).catch(() => undefined);
       }
     }
     return this.#outcome;
   }
 
   /** Renews the lease until the hold ends. The node does that too, but only a reply tells this process that the lock is still held. */
-  async #keep(first: Connection): Promise<void> {
-    const { request, logger } = this.#settings;
-    let connection = first;
+  async #keep(): Promise<void> {
     let hasFailed = false;
-    while (this.#is("held")) {
+    while (this.#is("held") && !this.#loss) {
       const lost = this.#lostOutcome;
-      if (lost && (lost.fence ?? this.fence) === this.fence) this.lose(`the server reports '${lost.reason ?? ""}'`);
-      this.#checkEphemeral(connection);
+      if (lost && (lost.fence ?? this.fence) === this.fence) {
+        this.lose(`the server reports '${lost.reason ?? ""}'`);
+        break;
+      }
       const dueInMs = Math.min(this.#timeUntil(1 / 3), this.#leaseStart + RENEWAL_INTERVAL_MAX_MS - performance.now());
-      if (!this.#is("held")) break;
-      if (this.#loss || (dueInMs > 0 && !connection.failure && !hasFailed)) {
-        await this.#sleep(this.#loss ? undefined : dueInMs);
+      if (dueInMs > 0 && !this.#home.connection?.failure && !hasFailed) {
+        await this.#sleep(dueInMs);
         continue;
       }
       try {
-        if (!request.isEphemeral) connection = await this.#connect();
+        this.#checkEphemeral(this.#home.connection);
+        await this.#connect(this.#renewals, false);
         if (!this.#is("held")) break;
-        if (await this.#renew(connection)) this.#startLossTimer();
+        if (await this.#renew(this.#renewals)) this.#startLossTimer();
         else this.lose("it has expired or was taken away");
         hasFailed = false;
       } catch (error) {
-        if (!hasFailed) logger.warn(`the lock ${this.key.quoted} could not be renewed, which is tried again: ${describe(error)}`);
+        if (!hasFailed) this.#settings.logger.warn(`the lock ${this.key.quoted} could not be renewed, which is tried again: ${describe(error)}`);
         hasFailed = true;
-        if (!connection.failure || !request.isEphemeral) await this.#sleep(RETRY_MS);
+        if (this.#is("held")) await this.#sleep(RETRY_MS);
       }
+    }
+    await this.#awaitEnd();
+  }
+
+  /** After the maximum hold time, the work gets as long to stop as after any other loss. */
+  async #awaitEnd(): Promise<void> {
+    while (this.#is("held")) {
+      const leftMs = this.#maxHoldEndsAt + this.#leaseMs * (1 - TRUSTED_PART) - performance.now();
+      if (leftMs > 0) await this.#sleep(Math.min(leftMs, DELAY_MAX_MS));
+      else this.state = "ended";
     }
   }
 
-  /** Starts a new lease, and binds a lock that is not ephemeral to this connection. Returns whether the lock is still held. */
-  async #renew(connection: Connection): Promise<boolean> {
-    const { ttlMs, isEphemeral } = this.#settings.request;
+  /** Starts a new lease, and binds a lock that is not ephemeral to the link's connection. Returns whether the lock is still held. */
+  async #renew(link: Link): Promise<boolean> {
     const sentAt = performance.now();
-    const options = [String(ttlMs), "FENCE", String(this.fence)];
-    const mayAbandon = this.#is("held") && !isEphemeral && !this.#isIsolated;
-    const renewal = isEphemeral
-      ? this.#callAndReadLease(connection, "LOCK.EXTEND", options)
-      : this.#callAndReadLease(connection, "LOCK.ACQUIRE", ["TTL", ...options, "KEEPALIVE"]);
-    const renewed = renewal.then(({ reply, lease }) => (reply ? lease : null));
-    const leftMs = await (mayAbandon ? this.#untilStalled(connection, renewed) : renewed);
-    if (leftMs !== null) this.#startLease(sentAt, leftMs);
-    return leftMs !== null;
+    const options = [String(this.request.ttlMs), "FENCE", String(this.fence)];
+    try {
+      const { number, leaseMs } = await (this.request.isEphemeral
+        ? link.callForLease("LOCK.EXTEND", options, this.#is("held"))
+        : link.callForLease("LOCK.ACQUIRE", ["TTL", ...options, "KEEPALIVE"], this.#is("held")));
+      if (number) this.#startLease(sentAt, leaseMs);
+      return Boolean(number);
+    } catch (error) {
+      if (showsData(error)) return false;
+      throw error;
+    }
   }
 
-  /** Abandons a call whose reply is overdue. That is for calls which do no harm if they run late. */
-  async #untilStalled<T>(connection: Connection, call: Promise<T>): Promise<T> {
-    let timer: NodeJS.Timeout | undefined;
-    const stalled = new Promise<never>((_, reject) => {
-      const check = () => {
-        const leftMs = Math.min(connection.stallsAt() - performance.now(), STALL_MS);
-        this.#isIsolated ||= leftMs <= 0;
-        if (leftMs <= 0) reject(new UnavailableError("its reply is overdue"));
-        else timer = setTimeout(check, leftMs).unref();
-      };
-      check();
-    });
-    return Promise.race([call, stalled]).finally(() => clearTimeout(timer));
-  }
-
-  /**
-   * Also reads the lease in the same round trip, because the server may have capped it. `PTTL` is faster, but gives that of the longest holder,
-   * waits for a master that hangs, and may not be permitted.
-   */
-  async #callAndReadLease(connection: Connection, name: string, options: string[]) {
-    const { request, session } = this.#settings;
-    const readHolders = async () => {
-      const [hold] = (await connection.call("LOCK.HOLDERS", this.key.stored, "OWNER", this.owner.name)) as unknown[];
-      return hold ? Number(toMap(hold).ttl) : 0;
-    };
-    const reply = this.#call(connection, name, options) as Promise<number | null>;
-    const canUsePttl = request.isExclusive && session.upstream.isOneServer;
-    const lease = canUsePttl ? connection.call("PTTL", this.key.stored).then(Number, readHolders) : readHolders();
-    lease.catch(() => undefined);
-    return { reply: await reply, lease };
-  }
-
-  #startLease(sentAt: number, leftMs: number): void {
+  #startLease(sentAt: number, leaseMs: number): void {
     this.#leaseStart = sentAt;
-    this.#leaseMs = Math.min(Math.max(leftMs, 0), this.#settings.request.ttlMs);
+    this.#leaseMs = leaseMs;
   }
 
   /** Retries for one lease, after which the lock has expired unless a node renews it. */
   async #release(): Promise<void> {
-    const { session, request, logger } = this.#settings;
+    const { request, logger } = this.#settings;
     const giveUpAt = performance.now() + request.ttlMs;
     // An unanswered request may have got another fence.
     const fence = this.#hasUnansweredRequest ? [] : ["FENCE", String(this.fence)];
-    const ownConnection = this.#connection;
+    const ownConnection = this.#home.connection;
+    const link = this.#loss ? this.#renewals : this.#home;
     let sentCount = 0;
     for (;;) {
       try {
         this.#checkEphemeral(ownConnection);
-        const connection = await this.#connect();
+        await this.#connect(link, true);
         sentCount++;
-        const reply = await this.#call(connection, "LOCK.RELEASE", fence);
+        const reply = await link.call("LOCK.RELEASE", fence);
         if (reply !== 1 && this.#wasGranted && sentCount === 1) this.lose("it was no longer held at its release");
         return;
       } catch (error) {
         this.#checkEphemeral(ownConnection);
-        if (!(error instanceof UnavailableError) || performance.now() > giveUpAt) {
+        if (showsData(error)) {
+          if (this.#wasGranted) this.lose("it was no longer held at its release");
+          return;
+        }
+        // Giving up closes the connection, and an outage is no reason to cost its other ephemeral locks.
+        const isBound = request.isEphemeral && !ownConnection?.failure;
+        if (!(error instanceof UnavailableError) || (performance.now() > giveUpAt && !isBound)) {
           if (this.fence !== 0) logger.warn(`the lock ${this.key.quoted} could not be released, and is left to expire: ${describe(error)}`);
           // The node must not go on renewing the lock. The other holds move to a new connection.
-          session.disconnect();
-          this.owner.retire();
+          if (isBound || !request.isEphemeral) this.#home.session.disconnect();
+          this.#hasUnansweredRequest = true;
           return;
         }
         await this.#sleep(RETRY_MS);
@@ -325,32 +357,18 @@ export class Hold implements Listener {
   }
 
   /** Rejects with a `LockError` if this attempt fails. */
-  async #connect(): Promise<Connection> {
-    this.#connection?.detach(this);
-    const connection = (this.#connection = this.#settings.session.chooseConnection(this.#isIsolated));
-    connection.attach(this);
-    await connection.settled;
-    if (connection.failure) throw connection.failure;
-    if (this.#isDisconnected) this.#logOnce("info", "reconnected to Lockgate");
+  async #connect(link: Link, prefersSame: boolean): Promise<Connection> {
+    const connection = await link.connect(prefersSame);
+    if (this.#isDisconnected) this.#logOnce("info", connection, "reconnected to Lockgate");
     this.#isDisconnected = false;
     return connection;
   }
 
-  async #call(connection: Connection, name: string, options: string[]): Promise<unknown> {
-    const sentAt = performance.now();
-    try {
-      return await connection.call(name, this.key.stored, this.owner.name, ...options);
-    } finally {
-      // The reply to an abandoned call says nothing about the present connection.
-      if (connection === this.#connection) this.#isIsolated = performance.now() - sentAt >= STALL_MS;
-    }
-  }
-
   /** Logs what has happened to the connection, unless another of its holds has done so. */
-  #logOnce(level: keyof Logger, message: string): void {
+  #logOnce(level: keyof Logger, connection: Connection | undefined, message: string): void {
     const logged = loggedConnections[level];
-    if (!this.#connection || logged.has(this.#connection)) return;
-    logged.add(this.#connection);
+    if (!connection || logged.has(connection)) return;
+    logged.add(connection);
     this.#settings.logger[level](message);
   }
 
@@ -358,7 +376,8 @@ export class Hold implements Listener {
     clearTimeout(this.#lossTimer);
     this.checkLease();
     if (!this.#is("held") || this.#loss) return;
-    this.#lossTimer = setTimeout(() => this.#startLossTimer(), Math.min(this.#timeUntil(TRUSTED_PART), DELAY_MAX_MS)).unref();
+    const leftMs = Math.min(this.#timeUntil(TRUSTED_PART), this.#maxHoldEndsAt - performance.now(), DELAY_MAX_MS);
+    this.#lossTimer = setTimeout(() => this.#startLossTimer(), leftMs).unref();
   }
 
   /** The time until this part of the lease has passed. */

@@ -1,20 +1,27 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 import type { Argument } from "./clients.js";
+import type { Keys, LockOptions } from "./request.js";
 
-interface OptionalFences {
+interface Additions {
   /** The fence of each key, in the order of the call. */
-  readonly fences?: unknown;
+  readonly fences?: readonly number[];
+  /** Like `Locks.using`, but for this lock's owner. A key that this lock has, or one taken through it, is entered again. */
+  readonly using?: <T>(key: Keys, ...rest: [block: Block<T>] | [options: LockOptions, block: Block<T>]) => Promise<T>;
+  /** Like `using`, without a block. */
+  readonly acquire?: (key: Keys, options?: LockOptions) => Promise<AcquiredLock>;
+  /** Like `acquire`, but returns null if the lock is not free within `wait`, which is 0 by default. */
+  readonly tryAcquire?: (key: Keys, options?: LockOptions) => Promise<AcquiredLock | null>;
 }
 
 /**
- * Every real lock has `fences`, but a program's fake of `Lock` may leave it out. It is therefore optional, and yet reads without `undefined`:
- * a mapped type keeps a member optional, and adds no `undefined` to a type that mentions `void`.
+ * Every real lock has these members, but a program's fake of `Lock` may leave them out. They are therefore optional, and yet read without
+ * `undefined`: a mapped type keeps a member optional, and adds no `undefined` to a type that mentions `void`.
  */
-type Fences = { [Name in keyof OptionalFences]: readonly number[] | (readonly number[] & void) };
+type Present = { [Name in keyof Additions]: NonNullable<Additions[Name]> | (NonNullable<Additions[Name]> & void) };
 
 /** What a block gets. With several keys, `key`, `owner`, `fence` and `guard` are those of the first that the call has named. */
-export interface Lock extends Fences {
+export interface Lock extends Present {
   /** The key on the server, with the client's prefix. */
   readonly key: string;
   readonly owner: string;

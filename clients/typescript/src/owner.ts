@@ -13,10 +13,14 @@ let count = 0;
 export class Owner {
   readonly name = `${PROCESS}:${String(++count)}`;
   #keys: string[] = [];
-  #isRetired = false;
+  readonly #retiredKeys = new Set<string>();
+
+  canTake(key: string): boolean {
+    return !this.#keys.includes(key) && !this.#retiredKeys.has(key);
+  }
 
   canNest(outerKey: string, key: string): boolean {
-    return !this.#isRetired && this.#keys.at(-1) === outerKey && !this.#keys.includes(key);
+    return this.#keys.at(-1) === outerKey && this.canTake(key);
   }
 
   add(key: string): void {
@@ -27,8 +31,8 @@ export class Owner {
     this.#keys = this.#keys.filter((other) => other !== key);
   }
 
-  /** Ends the sharing, because a command with this name got no reply and could still affect a later call. */
-  retire(): void {
-    this.#isRetired = true;
+  /** Ends the sharing for a key, because a command with this name got no reply and could still affect a later call. */
+  retire(key: string): void {
+    this.#retiredKeys.add(key);
   }
 }

@@ -5,6 +5,8 @@ export interface LockOptions {
   wait?: number | undefined;
   /** The lease in milliseconds, 30,000 by default. It is renewed while the lock is held, and bounds how long a crashed holder keeps it. */
   ttl?: number | undefined;
+  /** The longest time in milliseconds for which the lock is renewed. It then counts as lost, and is released a tenth of its lease later. */
+  maxHold?: number | undefined;
   priority?: Priority | undefined;
   /** Holds the lock beside other shared holders. */
   shared?: boolean | undefined;
@@ -41,7 +43,9 @@ export class Request {
   readonly isEphemeral: boolean;
   readonly waitMs: number;
   readonly ttlMs: number;
+  readonly maxHoldMs: number;
   readonly isExclusive: boolean;
+  readonly mode: string;
   /** The options of `LOCK.ACQUIRE`, except for the wait. The server checks their values. */
   readonly options: string[];
 
@@ -49,9 +53,12 @@ export class Request {
     const [first, ...others] = [keys].flat().map((given) => toLockKey(prefix, given));
     if (!first) throw new TypeError("a lock needs at least one key");
     if (typeof options !== "object") throw new TypeError("the options of a lock are an object, such as { ttl: 5000 }");
-    const { wait = DEFAULT_WAIT_MS, ttl = DEFAULT_TTL_MS, priority, shared, limit, permits, meta } = options;
+    const { wait = DEFAULT_WAIT_MS, ttl = DEFAULT_TTL_MS, maxHold = Infinity, priority, shared, limit, permits, meta } = options;
     if (typeof wait !== "number" || !(wait >= 0)) throw new RangeError("wait must be at least 0 milliseconds");
     if (!Number.isFinite(ttl) || ttl <= 0) throw new RangeError("ttl must be a positive number of milliseconds");
+    if (typeof maxHold !== "number" || !(maxHold > 0)) throw new RangeError("maxHold must be a positive number of milliseconds");
+    this.maxHoldMs = maxHold;
+    this.mode = JSON.stringify([Boolean(shared), limit, permits ?? 1]);
     this.keys = [first, ...others];
     this.signal = options.signal;
     this.isEphemeral = Boolean(options.ephemeral);
@@ -61,6 +68,11 @@ export class Request {
     const values = { TTL: this.ttlMs, PRIORITY: priority, LIMIT: limit, PERMITS: permits, META: meta };
     this.options = Object.entries(values).flatMap(([name, value]) => (value === undefined ? [] : [name, String(value)]));
     this.options.push(this.isEphemeral ? "EPHEMERAL" : "KEEPALIVE", ...(shared ? ["SHARED"] : []));
+  }
+
+  /** Whether a hold of this request gives all that `other` asks for. */
+  covers(other: Request): boolean {
+    return this.isExclusive || this.mode === other.mode;
   }
 
   /** Each key once, in the order of its bytes, as in the Python package. */

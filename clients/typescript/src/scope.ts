@@ -1,6 +1,6 @@
 import { Acquisition } from "./acquisition.js";
 import { adapt, type Adapter, type Argument, type Client } from "./clients.js";
-import { describe, fromClient, LockCancelledError, LockLostError, withKey } from "./errors.js";
+import { describe, fromClient, LockCancelledError, LockLostError, LockTimeoutError, showsData, withKey } from "./errors.js";
 import { DELAY_MAX_MS } from "./hold.js";
 import { type Holder, parseHolders } from "./holders.js";
 import type { AcquiredLock, Block, Lock } from "./lock.js";
@@ -8,14 +8,15 @@ import { adaptLogger, type Logger } from "./logger.js";
 import { type Caller, runBlock } from "./nesting.js";
 import { prefixKeys } from "./prefix.js";
 import { type Keys, type LockOptions, Request } from "./request.js";
-import { Session } from "./session.js";
+import { Session, type Sessions } from "./session.js";
 
-/** What all `Locks` of a client share. Ephemeral holds end with their connection, so other holds must give no reason to close it. */
-interface Shared {
+/** What all `Locks` of a client share. */
+interface Shared extends Sessions {
   readonly adapter: Adapter;
-  readonly session: Session;
-  readonly ephemeralSession: Session;
 }
+
+/** The code that has made a call, or the lock through which it was made. */
+type Origin = Caller | Acquisition;
 
 const sharedByClient = new WeakMap<Client, Shared>();
 /** Watches the `release` functions, so that a lock which nobody can release is not renewed for ever. */
@@ -25,7 +26,7 @@ function findShared(client: Client): Shared {
   let shared = sharedByClient.get(client);
   if (!shared) {
     const adapter = adapt(client);
-    shared = { adapter, session: new Session(adapter), ephemeralSession: new Session(adapter) };
+    shared = { adapter, regular: new Session(adapter), ephemeral: new Session(adapter) };
     sharedByClient.set(client, shared);
   }
   return shared;
@@ -43,9 +44,9 @@ export class Scope {
     this.logger = adaptLogger(logger);
   }
 
-  async using<T>(caller: Caller, key: Keys, options: LockOptions, block: Block<T> | undefined): Promise<T> {
+  async using<T>(origin: Origin, key: Keys, options: LockOptions, block: Block<T> | undefined): Promise<T> {
     if (typeof block !== "function") throw new TypeError("using() needs a key and a function");
-    const acquisition = await this.start(caller, key, options);
+    const acquisition = await this.start(origin, key, options);
     let result: T;
     try {
       acquisition.signal.throwIfAborted();
@@ -61,8 +62,8 @@ export class Scope {
     return result;
   }
 
-  async acquire(caller: Caller, key: Keys, options: LockOptions): Promise<AcquiredLock> {
-    const acquisition = await this.start(caller, key, options);
+  async acquire(origin: Origin, key: Keys, options: LockOptions): Promise<AcquiredLock> {
+    const acquisition = await this.start(origin, key, options);
     acquisition.unref();
     const release = this.createRelease(acquisition);
     droppedReleases.register(release, this.endDropped.bind(this, acquisition), acquisition);
@@ -81,25 +82,25 @@ export class Scope {
 
   async close(): Promise<void> {
     this.isClosed = true;
-    this.shared.session.close();
-    this.shared.ephemeralSession.close();
+    this.shared.regular.close();
+    this.shared.ephemeral.close();
     const waiting = [...this.acquisitions].filter((acquisition) => !acquisition.isHeld);
     for (const acquisition of this.acquisitions) {
-      if (acquisition.isHeld) acquisition.holds[0]?.lose("the locks are closed");
+      if (acquisition.isHeld) acquisition.lose("the locks are closed");
       else acquisition.cancel(new LockCancelledError("the locks are closed"));
     }
     await Promise.all(waiting.map((acquisition) => acquisition.end()));
   }
 
-  private async start(caller: Caller, keys: Keys, options: LockOptions): Promise<Acquisition> {
-    const { adapter, session, ephemeralSession } = this.shared;
+  private async start(origin: Origin, keys: Keys, options: LockOptions): Promise<Acquisition> {
+    const { adapter } = this.shared;
     const request = new Request(adapter.keyPrefix, keys, options);
     if (this.isClosed) throw withKey(new LockCancelledError("the locks are closed"), request.keys[0].given);
     options.signal?.throwIfAborted();
-    const acquisition = new Acquisition(adapter, request.isEphemeral ? ephemeralSession : session, request, this.logger);
+    const acquisition = new Acquisition(adapter, this.shared, request, this.logger);
     this.acquisitions.add(acquisition);
     try {
-      await acquisition.start(caller);
+      await acquisition.start(origin);
       return acquisition;
     } catch (error) {
       await this.end(acquisition);
@@ -128,7 +129,7 @@ export class Scope {
     // That is a mistake in the program, which has to show without a logger too.
     process.emitWarning(message, "LockgateWarning");
     const end = () => {
-      acquisition.holds[0]?.lose("it was dropped without a release");
+      acquisition.lose("it was dropped without a release");
       void this.end(acquisition);
     };
     setTimeout(end, Math.min(ttlMs, DELAY_MAX_MS)).unref();
@@ -140,14 +141,30 @@ export class Scope {
     const hold = acquisition.findHold(keys[0]);
     const guard = async (...command: Argument[]) => {
       const prefixed = await prefixKeys(adapter, command);
-      acquisition.throwIfLost();
+      acquisition.throwUnlessHeld();
       try {
         return await adapter.call(["LOCK.GUARD", hold.key.stored, hold.fence, ...prefixed]);
       } catch (error) {
-        throw describe(error).startsWith("FENCED ") ? hold.lose(describe(error)) : error;
+        throw (await this.showsLoss(error, hold.key.stored)) ? hold.lose(describe(error)) : error;
       }
     };
     const fences = keys.map((key) => acquisition.findHold(key).fence);
-    return { key: hold.key.stored, owner: hold.owner.name, fence: hold.fence, fences, signal: acquisition.signal, guard };
+    const using = <T>(key: Keys, ...rest: [Block<T>] | [LockOptions | undefined, Block<T>]) =>
+      rest.length === 1 ? this.using(acquisition, key, {}, rest[0]) : this.using(acquisition, key, rest[0] ?? {}, rest[1]);
+    const acquire = (key: Keys, options: LockOptions = {}) => this.acquire(acquisition, key, options);
+    const tryAcquire = (key: Keys, options: LockOptions = {}) => acquire(key, { ...options, wait: options.wait ?? 0 }).catch(ignoreTimeout);
+    const { signal } = acquisition;
+    return { key: hold.key.stored, owner: hold.owner.name, fence: hold.fence, fences, signal, guard, using, acquire, tryAcquire };
   }
+
+  /** Takes the error of a guarded command. `WRONGTYPE` can be about the lock's key or the command's. */
+  private async showsLoss(error: unknown, key: string): Promise<boolean> {
+    if (describe(error).startsWith("WRONGTYPE ")) return this.shared.adapter.call(["LOCK.HOLDERS", key]).then(() => false, showsData);
+    return describe(error).startsWith("FENCED ") || showsData(error);
+  }
+}
+
+function ignoreTimeout(error: unknown): null {
+  if (error instanceof LockTimeoutError) return null;
+  throw error;
 }

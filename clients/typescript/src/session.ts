@@ -1,16 +1,17 @@
 import type { Adapter } from "./clients.js";
-import { Connection, type Upstream } from "./connection.js";
+import { Connection } from "./connection.js";
 
 /** The pause between attempts to connect, or to repeat a command that could not be served. */
 export const RETRY_MS = 100;
-const CONNECTIONS_MAX = 32;
+const CONNECTIONS_MAX = 64;
+/** For this long after a stall, each command gets a connection on which no other is unanswered. */
+const ISOLATION_MS = 6000;
 
 /** The connections of one client's holds. All share one, which opens on demand. There are more only while replies are overdue. */
 export class Session {
-  readonly upstream: Upstream = {};
   readonly #adapter: Adapter;
   readonly #connections = new Set<Connection>();
-  readonly #reserved = new WeakSet<Connection>();
+  #isolatesUntil = 0;
   #lastFailed: Connection | undefined;
   #holdCount = 0;
   #closesWhenIdle = false;
@@ -19,21 +20,19 @@ export class Session {
     this.#adapter = adapter;
   }
 
-  /** With `isIsolated`, one that no other hold uses. It may not be ready yet, or have just failed. */
-  chooseConnection(isIsolated: boolean): Connection {
+  /** It may not be ready yet, or have just failed. `preferred` is taken if it is as good as any. */
+  chooseConnection(preferred: Connection | undefined): Connection {
     const now = performance.now();
-    const isFull = this.#connections.size >= CONNECTIONS_MAX;
-    for (const connection of this.#connections) {
-      const isReserved = this.#reserved.has(connection);
-      const isSuitable = isFull || (isIsolated ? isReserved && connection.listeners.size === 0 : !isReserved);
-      if (isSuitable && now < connection.stallsAt()) return connection;
+    const all = [...this.#connections];
+    const flowing = all.filter((connection) => now < connection.stallsAt());
+    if (flowing.length < all.length) this.#isolatesUntil = now + ISOLATION_MS;
+    const suitable = flowing.filter((connection) => now >= this.#isolatesUntil || connection.countLoad() === 0);
+    if (suitable[0]) return preferred && suitable.includes(preferred) ? preferred : suitable[0];
+    if (all.length >= CONNECTIONS_MAX) {
+      return (flowing.length > 0 ? flowing : all).reduce((best, other) => (other.countLoad() < best.countLoad() ? other : best));
     }
-    const [oldest] = this.#connections;
-    if (oldest && isFull) return oldest;
     if (this.#lastFailed && now < this.#lastFailed.openedAt + RETRY_MS) return this.#lastFailed;
-    const connection = this.#open();
-    if (isIsolated) this.#reserved.add(connection);
-    return connection;
+    return this.#open();
   }
 
   addHold(): void {
@@ -63,7 +62,6 @@ export class Session {
         this.#connections.delete(connection);
         this.#lastFailed = connection.listeners.size > 0 ? connection : undefined;
       },
-      this.upstream,
     );
     this.#connections.add(connection);
     return connection;
@@ -74,4 +72,10 @@ export class Session {
     this.#closesWhenIdle = false;
     this.disconnect();
   }
+}
+
+/** Ephemeral holds end with their connection, so nothing else may give a reason to close it. */
+export interface Sessions {
+  readonly regular: Session;
+  readonly ephemeral: Session;
 }
