@@ -17,6 +17,7 @@ DECLARATIONS = [
     ("Cargo.lock", WORKSPACE_CRATES),
     ("fuzz/Cargo.lock", WORKSPACE_CRATES),
     ("clients/python/pyproject.toml", TOML_VERSION),
+    ("package.json", NPM_PACKAGE),
     ("clients/typescript/package.json", NPM_PACKAGE),
     ("clients/typescript/package-lock.json", NPM_PACKAGE),
     ("configs/helm/lockgate/Chart.yaml", r"^version: (.*)"),
