@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds the client packages as a wheel and with `npm pack`, and installs each into an empty project: packages/python and packages/node under
-# target. That is done again only when their sources have changed.
+# Builds the packages for Python and Node.js as a wheel and with `npm pack`, and installs each into an empty project: packages/python and
+# packages/node under target. That is done again only when their sources have changed.
 # shellcheck source=scripts/lib.sh
 source "$(dirname "$0")/lib.sh"
 
@@ -29,7 +29,7 @@ install_node() {
     (cd clients/typescript && npm pack --loglevel=error --pack-destination "$OUTPUT" >&2)
     mkdir "$OUTPUT/node"
     echo '{ "private": true }' >"$OUTPUT/node/package.json"
-    (cd "$OUTPUT/node" && npm install --no-audit --no-fund --loglevel=error "$OUTPUT"/lockgate-*.tgz >&2)
+    (cd "$OUTPUT/node" && npm install --no-audit --no-fund --loglevel=error "$OUTPUT"/lockgate-*.tgz ioredis5.0@npm:ioredis@5.0.0 >&2)
     # The project's clients are the versions that all tests use.
     ln -s "$clients/ioredis6" "$OUTPUT/node/node_modules/ioredis"
     ln -s "$clients/ioredis5" "$clients/redis" "$clients/redis4" "$OUTPUT/node/node_modules"
@@ -42,8 +42,8 @@ flock 9
 
 checksums=$(
     pwd
-    find clients "$REQUIREMENTS" scripts/build-packages.sh \( -name node_modules -o -name dist -o -name __pycache__ \) -prune \
-        -o -type f -exec sha256sum {} + | LC_ALL=C sort
+    find clients/python clients/typescript "$REQUIREMENTS" scripts/build-packages.sh \
+        \( -name node_modules -o -name dist -o -name __pycache__ \) -prune -o -type f -exec sha256sum {} + | LC_ALL=C sort
 )
 cmp -s - "$OUTPUT/sources.sha256" <<<"$checksums" && exit
 say "building clients …"

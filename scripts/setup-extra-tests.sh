@@ -34,3 +34,4 @@ fi
 
 tests/setup/fetch-servers.sh
 scripts/build-drivers.sh
+scripts/build-go-package.sh >/dev/null

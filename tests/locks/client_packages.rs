@@ -1,4 +1,4 @@
-//! The Python and TypeScript packages, each installed into an empty project. The steps are in `tests/clients/python/packages`.
+//! The packages for Python, TypeScript and Go. The steps are in `tests/clients/python/packages`.
 
 use lockgate_testkit::tools;
 
@@ -11,23 +11,28 @@ mod behaviour {
     use super::check;
 
     #[test]
-    fn threads_wait_nest_and_learn_of_losses() {
-        check(&["behaviour", "--libraries", "threads"]);
+    fn all_packages_wait_nest_and_learn_of_losses_on_one_server() {
+        check(&["behaviour", "--upstream", "server"]);
     }
 
     #[test]
-    fn asyncio_tasks_wait_nest_and_learn_of_losses() {
-        check(&["behaviour", "--libraries", "asyncio"]);
+    fn all_packages_wait_nest_and_learn_of_losses_under_sentinel() {
+        check(&["behaviour", "--upstream", "sentinel"]);
     }
 
     #[test]
-    fn ioredis_tasks_wait_nest_and_learn_of_losses() {
-        check(&["behaviour", "--libraries", "ioredis"]);
+    fn all_packages_wait_nest_and_learn_of_losses_in_a_cluster() {
+        check(&["behaviour", "--upstream", "cluster"]);
     }
 
     #[test]
-    fn node_redis_tasks_wait_nest_and_learn_of_losses() {
-        check(&["behaviour", "--libraries", "redis"]);
+    fn all_packages_wait_nest_and_learn_of_losses_on_a_quorum() {
+        check(&["behaviour", "--upstream", "quorum"]);
+    }
+
+    #[test]
+    fn an_outage_of_the_upstream_costs_no_lock() {
+        check(&["upstream_outage"]);
     }
 
     #[test]
@@ -69,6 +74,16 @@ fn django_takes_locks_under_gunicorn_with_gevent() {
 #[test]
 fn node_programs_load_the_package_in_jest_and_with_either_kind_of_module() {
     check(&["node_programs"]);
+}
+
+#[test]
+fn go_programs_follow_their_contexts_and_leave_no_goroutine() {
+    check(&["go_programs"]);
+}
+
+#[test]
+fn each_package_installs_from_a_git_url_and_the_go_tutorial_works() {
+    check(&["git_urls"]);
 }
 
 #[test]

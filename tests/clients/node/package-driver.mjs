@@ -14,11 +14,12 @@ const now = () => Number(process.hrtime.bigint()) / 1e9;
 const emit = (id, event, more) => console.log(JSON.stringify({ id, event, at: now(), ...more }));
 const defined = (object) => Object.fromEntries(Object.entries(object).filter(([, value]) => value !== undefined));
 
-function connectIoredis({ library, mode, host, port, db, username, password, ca, protocol, prefix, timeout }) {
-  const { Redis, Cluster } = require(library);
+function connectIoredis({ library, mode, host, port, db, username, password, ca, protocol, prefix, timeout, auto_pipelining }) {
+  const { default: Redis, Cluster } = require(library);
   const tls = ca && { ca: readFileSync(ca) };
   const timeoutMs = timeout && timeout * 1000;
   const options = defined({ db, username, password, tls, protocol, keyPrefix: prefix, commandTimeout: timeoutMs });
+  if (auto_pipelining) options.enableAutoPipelining = true;
   const address = mode === "sentinel" ? { sentinels: [{ host, port }, otherNode], name: "mymaster" } : { host, port };
   const client = mode === "cluster" ? new Cluster([address], { redisOptions: options }) : new Redis({ ...address, ...options });
   client.on("error", () => {});
@@ -49,20 +50,25 @@ const tasks = new Map();
 function start(request) {
   const task = { controller: new AbortController(), inbox: [], wake: () => {} };
   tasks.set(request.id, task);
-  return () => hold(request, task);
+  return (through = locks) => hold(through, request, task);
 }
 
-async function hold({ id, key, options: { wait, ttl, ...options } }, task) {
-  const times = { wait: wait && wait * 1000, ttl: ttl && ttl * 1000 };
+async function hold(through, { id, key, options: { wait, ttl, max_hold, ...options } }, task) {
+  const times = { wait: wait && wait * 1000, ttl: ttl && ttl * 1000, maxHold: max_hold && max_hold * 1000 };
   try {
-    await locks.using(key, { ...options, ...times, signal: task.controller.signal }, (lock) => serveBlock(id, task, lock));
+    await through.using(key, { ...options, ...times, signal: task.controller.signal }, (lock) => serveBlock(id, task, lock));
     emit(id, "done", { error: null });
   } catch (error) {
-    emit(id, "done", { error: error.name === "AbortError" ? "cancelled" : error.name, text: error.message });
+    emit(id, "done", { error: nameError(error), text: error.message });
   }
 }
 
-async function serveBlock(id, task, { fence, owner, signal, guard }) {
+function nameError({ name, message }) {
+  return { AbortError: "cancelled", RangeError: "ValueError" }[name] ?? (message.startsWith("WRONGTYPE") ? "ResponseError" : name);
+}
+
+async function serveBlock(id, task, lock) {
+  const { fence, owner, signal, guard } = lock;
   signal.addEventListener("abort", () => {
     if (signal.reason.name === "LockLostError") emit(id, "lost");
     task.wake();
@@ -73,9 +79,9 @@ async function serveBlock(id, task, { fence, owner, signal, guard }) {
     const request = task.inbox.shift();
     if (!request) await new Promise((resolve) => (task.wake = resolve));
     else if (request.op === "end") return;
-    else if (request.op === "guard") emit(id, "guarded", { error: await guard(...request.command).then(() => null, (error) => error.name) });
+    else if (request.op === "guard") emit(id, "guarded", { error: await guard(...request.command).then(() => null, nameError) });
     else if (request.is_awaited) await request.run();
-    else request.run();
+    else request.run(request.is_through ? lock : undefined);
   }
 }
 

@@ -9,16 +9,17 @@ import sys
 import time
 from pathlib import Path
 
-from harm.ports import HOST
-from harm.servers import Server
 from harm.topologies import Cluster, OneServer, WithSentinel
 from harm.wait import eventually
-from packages import behaviour, outages, programs, settings
+from packages import git_urls, outages, programs, recovery, settings
+from packages.behaviour import Behaviour
 from packages.driver import PYTHON_LIBRARIES, Driver
 from packages.faults import Faults
+from packages.nesting import Nesting
 from packages.servers import Node
+from packages.upstreams import UPSTREAMS, Quorum
 
-LIBRARIES = ["threads", "asyncio", "ioredis", "redis"]
+LIBRARIES = ["threads", "asyncio", "ioredis", "redis", "go"]
 OLDER_LIBRARIES = ["ioredis5", "redis4"]
 OLDER_REDIS_PY = [5, 6, 7]
 # The two timeouts are so long that no node takes a stalled peer for dead, which would void the failover guarantee.
@@ -49,11 +50,15 @@ class Scenarios:
         return nodes
 
     def behaviour(self):
-        topology = OneServer(self.cleanup)
-        node = self.start_node(topology.url(), config=behaviour.CONFIG)
-        for library in self.options.libraries:
-            driver = self.start_driver(library, node.port)
-            run_steps(behaviour.Behaviour(driver, node, topology.masters[0]))
+        topology = UPSTREAMS[self.options.upstream](self.cleanup)
+        node = self.start_node(topology.url(), config='nodes.id = "a"\n' + recovery.CONFIG)
+        drivers = [self.start_driver(library, node.port) for library in self.options.libraries]
+        eventually("the node grants its first lock", lambda: node.call("LOCK.ACQUIRE", "probe", "test"))
+        run_steps(recovery.Recovery(drivers, node, topology))
+        for driver in drivers:
+            report(driver.library)
+            run_steps(Nesting(driver, node))
+            run_steps(Behaviour(driver, node, topology))
             driver.expect_quiet_exit()
 
     def settings(self):
@@ -65,6 +70,9 @@ class Scenarios:
             settings.check_secure_client(self.start_driver, node, ca, library)
             settings.check_wrong_password(self.start_driver, node, library)
             settings.check_unsupported_server(self.start_driver, topology.masters[0].port, library, "not Lockgate")
+        for library in ("ioredis", "ioredis5.0"):
+            report(f"{library} with auto-pipelining")
+            settings.check_secure_client(functools.partial(self.start_driver, auto_pipelining=True), node, ca, library)
         for library, version in itertools.product(PYTHON_LIBRARIES, OLDER_REDIS_PY):
             report(f"{library} with redis-py {version}")
             settings.check_secure_client(functools.partial(self.start_driver, redis_py=version), node, ca, library)
@@ -80,14 +88,15 @@ class Scenarios:
         drivers.append(self.start_driver("asyncio", nodes[0].port, mode="cluster"))
         settings.check_move_to_another_node(drivers, *nodes)
         settings.check_lock_and_guard(self.start_driver("redis", nodes[1].port, mode="pool"), nodes[1].client)
+        settings.check_lock_and_guard(self.start_driver("go", nodes[1].port, mode="ring"), nodes[1].client)
         for library in self.options.libraries:
             settings.check_wait_beyond_the_timeout(self.start_driver, nodes[1], library)
 
     def quorum(self):
-        servers = [Server(self.cleanup) for _ in range(3)]
-        node = self.start_node("redis-quorum://" + ",".join(f"{HOST}:{server.port}" for server in servers))
-        eventually("the quorum grants its first lock", lambda: node.call("LOCK.ACQUIRE", "first", "test"))
-        servers[0].kill()
+        topology = Quorum(self.cleanup)
+        node = self.start_node(topology.url())
+        eventually("the quorum grants its first lock", lambda: node.call("LOCK.ACQUIRE", "probe", "test"))
+        topology.masters[0].kill()
         for library in self.options.libraries:
             report(library)
             self.start_driver(library, node.port).hold(library).end()
@@ -103,6 +112,11 @@ class Scenarios:
         topology = Cluster(self.cleanup)
         node = self.start_node(topology.url())
         outages.check_hung_master([self.start_driver(library, node.port) for library in self.options.libraries], node, topology)
+
+    def upstream_outage(self):
+        topology = OneServer(self.cleanup)
+        node = self.start_node(topology.url())
+        outages.check_upstream_outage([self.start_driver(library, node.port) for library in self.options.libraries], topology.masters[0])
 
     def killed_holder(self):
         node = self.start_node(OneServer(self.cleanup).url())
@@ -120,6 +134,12 @@ class Scenarios:
 
     def node_programs(self):
         programs.check_node(self.cleanup, self.options.projects, self.start_node(OneServer(self.cleanup).url()))
+
+    def go_programs(self):
+        programs.check_go(self.options.projects, self.start_node(OneServer(self.cleanup).url()))
+
+    def git_urls(self):
+        git_urls.check(self.cleanup, self.options.projects, self.start_node(OneServer(self.cleanup).url()))
 
     def faults(self):
         topology = WithSentinel(self.cleanup)
@@ -145,6 +165,7 @@ def main():
     parser.add_argument("--lockgate", type=lambda path: Path(path).absolute(), required=True, metavar="BINARY")
     parser.add_argument("--projects", type=lambda path: Path(path).absolute(), default="target/packages", metavar="FOLDER")
     parser.add_argument("--libraries", nargs="+", choices=LIBRARIES + OLDER_LIBRARIES, default=LIBRARIES)
+    parser.add_argument("--upstream", choices=UPSTREAMS, default="server", help="the upstream for behaviour")
     parser.add_argument("--python", type=Path, metavar="PROGRAM", help="the interpreter for other_python")
     options = parser.parse_args()
     # An exit unwinds the stack, which stops the servers and removes their folders.

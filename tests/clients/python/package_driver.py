@@ -54,10 +54,10 @@ class Threads:
         thread.start()
         return thread
 
-    def hold(self, request):
+    def hold(self, request, through=None):
         name = request["id"]
         try:
-            with self.locks.hold(request["key"], **request["options"]) as lock:
+            with (through or self.locks).hold(request["key"], **request["options"]) as lock:
                 emit(name, "held", fence=lock.fence, owner=lock.owner)
                 self.spawn(lambda: lock.lost.wait() and emit(name, "lost"))
                 while (inner := inboxes[name].get())["op"] != "end":
@@ -66,7 +66,7 @@ class Threads:
                     elif inner["is_awaited"]:
                         self.hold(inner)
                     else:
-                        self.spawn(self.hold, inner)
+                        self.spawn(self.hold, inner, lock if inner.get("is_through") else None)
             emit(name, "done", error=None)
         except (lockgate.LockError, ValueError) as error:
             emit(name, "done", error=type(error).__name__, text=str(error))
@@ -114,10 +114,10 @@ class Tasks:
         self.tasks[name or task] = task
         return task
 
-    async def hold(self, request):
+    async def hold(self, request, through=None):
         name = request["id"]
         try:
-            async with self.locks.hold(request["key"], **request["options"]) as lock:
+            async with (through or self.locks).hold(request["key"], **request["options"]) as lock:
                 emit(name, "held", fence=lock.fence, owner=lock.owner)
                 self.spawn(self.report_loss, name, lock)
                 while (inner := await inboxes[name].get())["op"] != "end":
@@ -126,7 +126,7 @@ class Tasks:
                     elif inner["is_awaited"]:
                         await self.hold(inner)
                     else:
-                        self.spawn(self.hold, inner, name=inner["id"])
+                        self.spawn(self.hold, inner, lock if inner.get("is_through") else None, name=inner["id"])
             emit(name, "done", error=None)
         except (lockgate.LockError, ValueError) as error:
             emit(name, "done", error=type(error).__name__, text=str(error))

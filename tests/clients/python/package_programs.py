@@ -481,7 +481,7 @@ def evaluate_every_public_annotation():
     factories = [Locks.hold, AsyncLocks.hold, lockgate.Lock.lost.func, lockgate.AsyncLock.lost.func]
     classes += [typing.get_type_hints(factory)["return"] for factory in factories]
     for kind in classes:
-        typing.get_type_hints(kind)
+        typing.get_type_hints(typing.get_origin(kind) or kind)
         for name, member in inspect.getmembers(kind):
             function = getattr(member, "func", member)
             is_public = not name.startswith("_") or name.endswith("__")

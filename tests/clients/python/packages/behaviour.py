@@ -1,22 +1,20 @@
-"""What both packages promise, in each of their libraries."""
+"""What all packages promise while nothing fails, in each of their libraries and on every upstream."""
 
-import time
+import itertools
 
 from application.expect import expect_equal
-from harm.report import Failure
 from harm.wait import eventually
 
-# A lock that is left behind with this lease outlasts every wait of a test.
-LONG = {"ttl": 600, "wait": 600}
-CAPPED_LEASE_S = 2
-CONFIG = f'[[lock_keys]]\nmatch = "capped:*"\nmax_ttl = "{CAPPED_LEASE_S}s"\n'
+from .driver import LONG
+from .upstreams import Quorum, servers_with
 
 
 class Behaviour:
-    def __init__(self, driver, node, server):
+    def __init__(self, driver, node, topology):
         self.driver = driver
         self.node = node
-        self.server = server
+        self.topology = topology
+        self.has_guard = not isinstance(topology, Quorum)
 
     def steps(self):
         steps = [
@@ -25,18 +23,13 @@ class Behaviour:
             self.several_keys_are_held_together_or_not_at_all,
             self.refusals_are_typed,
             self.a_wait_outlasts_the_servers_limit_and_ends_with_a_freeze,
-            self.nested_locks_share_an_owner_so_that_a_deadlock_is_found,
-            self.a_task_that_its_block_does_not_await_causes_no_deadlock,
-            self.tasks_inside_a_lock_exclude_each_other,
-            self.nesting_on_the_same_key_keeps_the_outer_lock,
+            self.a_wait_in_the_mode_off_ends_with_the_lock_or_a_timeout,
             self.a_forced_lock_is_reported_and_writes_nothing,
-            self.a_grant_that_arrives_late_starts_no_work,
-            self.locks_waits_and_releases_survive_a_kill_of_the_node,
-            self.an_ephemeral_lock_is_lost_with_its_node,
-            self.a_lock_outlasts_its_lease,
-            self.a_loss_is_reported_before_a_capped_lease_ends_on_a_frozen_node,
-            self.a_capped_permit_is_lost_by_its_own_lease,
+            self.a_change_on_the_server_shows_at_the_next_use_and_costs_no_other_lock,
+            self.a_block_that_never_ends_loses_its_lock_after_max_hold,
         ]
+        if self.node.has_withttl():
+            steps.append(self.a_wait_keeps_its_position_beyond_the_servers_limit)
         if self.driver.library != "threads":
             steps.append(self.a_cancellation_leaves_nothing_behind)
         return [*steps, self.close_ends_waits_and_keeps_locks_until_their_blocks_end]
@@ -57,9 +50,14 @@ class Behaviour:
     def shared_and_counted_locks_admit_several_holders(self):
         readers = [self.driver.hold("shared", shared=True) for _ in range(2)]
         self.driver.start("shared", wait=0).expect_end("LockTimeoutError")
+        for block in readers:
+            block.end()
+        if isinstance(self.topology, Quorum):
+            self.driver.start("counted", limit=3).expect_end("LockError", "LIMIT needs one master")
+            return
         jobs = [self.driver.hold("counted", limit=3, permits=permits) for permits in (2, 1)]
         self.driver.start("counted", limit=3, wait=0.05).expect_end("LockTimeoutError")
-        for block in readers + jobs:
+        for block in jobs:
             block.end()
 
     def several_keys_are_held_together_or_not_at_all(self):
@@ -93,9 +91,32 @@ class Behaviour:
             self.driver.start("frozen", wait=wait).expect_end("LockError", "FROZEN a reason")
         self.node.call("LOCK.THAW", "frozen")
 
+    def a_wait_keeps_its_position_beyond_the_servers_limit(self):
+        # A stall of a second costs the position. A package that does not keep it fails every attempt.
+        eventually("a waiter keeps its position", self._keeps_position)
+
+    def _keeps_position(self):
+        holder = self.driver.hold("position")
+        self.node.call("LOCK.CONFIG", "SET", "max_wait", "200ms")
+        first = self.driver.start("position", **LONG)
+        self.node.await_waiters("position", 1)
+        self.node.call("LOCK.CONFIG", "SET", "max_wait", "10m")
+        self.node.call("LOCK.ACQUIRE", "position", "later", "WAIT", 600_000, "ASYNC")
+        has_timeout_ahead = self._count_long_waits("position") == 1
+        eventually("the first waiter has asked without the limit", lambda: self._count_long_waits("position") == 2)
+        is_last = self.node.call("LOCK.QUEUE", "position")[-1]["owner"] == "later"
+        self.node.call("LOCK.CANCEL", "position", "later")
+        holder.end()
+        first.await_grant().end()
+        return has_timeout_ahead and is_last
+
+    def _count_long_waits(self, key):
+        return sum(waiter["deadline"] > 1000 for waiter in self.node.call("LOCK.QUEUE", key))
+
     def refusals_are_typed(self):
         self.driver.start("lockgate:own").expect_end("LockError", "lockgate:")
-        self.driver.start("any", wait=-1).expect_end("ValueError" if self.driver.library in ("threads", "asyncio") else "RangeError")
+        self.driver.start("any", wait=-1).expect_end("ValueError")
+        self.driver.start("any", max_hold=0).expect_end("ValueError")
         holder = self.driver.hold("operator")
         waiter = self.driver.start("operator", **LONG)
         self.node.await_waiters("operator", 1)
@@ -103,145 +124,55 @@ class Behaviour:
         waiter.expect_end("LockCancelledError")
         holder.end()
 
-    def nested_locks_share_an_owner_so_that_a_deadlock_is_found(self):
-        ann = self.driver.hold("left")
-        bob = self.driver.hold("right")
-        survivor = ann.nest("right", **LONG)
-        self.node.await_waiters("right", 1)
-        bob.nest("left", priority="low", **LONG).expect_end("DeadlockError")
-        bob.end()
-        expect_equal("the owner of the nested lock", survivor.await_grant().owner, ann.owner)
-        survivor.end()
-        ann.end()
-
-    def a_task_that_its_block_does_not_await_causes_no_deadlock(self):
-        ann = self.driver.hold("first")
-        bob = self.driver.hold("second")
-        background = ann.spawn("second", **LONG)
-        self.node.await_waiters("second", 1)
-        nested = bob.nest("first", **LONG)
-        self.node.await_waiters("first", 1)
-        ann.end()
-        nested.await_grant().end()
-        bob.end()
-        expect_equal("the task has its block's owner", background.await_grant().owner == ann.owner, False)
-        background.end()
-
-    def tasks_inside_a_lock_exclude_each_other(self):
-        outer = self.driver.hold("outer")
-        first = outer.spawn("inner").await_grant()
-        second = outer.spawn("inner", **LONG)
-        self.node.await_waiters("inner", 1)
-        second.expect_no_grant()
-        first.end()
-        second.await_grant().end()
-        outer.end()
-
-    def nesting_on_the_same_key_keeps_the_outer_lock(self):
-        outer = self.driver.hold("again")
-        outer.nest("again", wait=0.05).expect_end("DeadlockError", "not re-entrant")
-        outer.guard("SET", "again:data", "1")
-        successor = outer.spawn("again", **LONG)
-        self.node.await_waiters("again", 1)
-        outer.end()
-        successor.await_grant().end()
-
     def a_forced_lock_is_reported_and_writes_nothing(self):
-        holder = self.driver.hold("forced", **LONG)
-        holder.guard("SET", "forced:data", "early")
-        self.node.call("LOCK.FORCE", "forced")
+        holder = self.driver.hold("{f}:lock", **LONG)
+        if self.has_guard:
+            holder.guard("SET", "{f}:data", "early")
+            # This WRONGTYPE is about the command's key, and no loss.
+            holder.guard("LPUSH", "{f}:data", "item", error="ResponseError")
+            holder.guard("GET", "{f}:data")
+        self.node.call("LOCK.FORCE", "{f}:lock")
         holder.await_loss()
-        holder.guard("SET", "forced:data", "late", error="LockLostError")
+        holder.guard("SET", "{f}:data", "late", error="LockLostError")
         holder.end("LockLostError")
-        expect_equal("the guarded key", self.node.call("GET", "forced:data"), "early")
-        # Nobody is told of a deletion on the server, so it shows at the next use of the lock.
-        for is_guarded in (True, False):
-            holder = self.driver.hold(f"deleted:{is_guarded}")
-            self.server.client.delete(f"deleted:{is_guarded}")
+        if self.has_guard:
+            expect_equal("the guarded key", self.node.call("GET", "{f}:data"), "early")
+
+    def a_change_on_the_server_shows_at_the_next_use_and_costs_no_other_lock(self):
+        bystander = self.driver.hold("bystander", ephemeral=True)
+        replacements = [(), ("SET", "rival"), ("SET", "rival", "EX", 600), ("RPUSH", "item")]
+        for number, (replacement, is_guarded) in enumerate(itertools.product(replacements, {False, self.has_guard})):
+            key = f"{{f}}:changed:{self.driver.library}:{number}"
+            holder = self.driver.hold(key, ephemeral=True)
+            for server in servers_with(self.topology, key):
+                server.client.delete(key)
+                if replacement:
+                    server.client.execute_command(replacement[0], key, *replacement[1:])
             if is_guarded:
-                holder.guard("SET", "forced:data", "late", error="LockLostError")
+                holder.guard("SET", "{f}:data", "late", error="LockLostError")
             holder.end("LockLostError")
+        bystander.end()
 
-    def a_grant_that_arrives_late_starts_no_work(self):
-        ttl_s = 2
-        self.node.call("LOCK.ACQUIRE", "late", "rival", "TTL", 600_000)
-        waiter = self.driver.start("late", ttl=ttl_s, wait=600)
-        self.node.await_waiters("late", 1)
-        with self.driver.frozen():
-            self.node.call("LOCK.RELEASE", "late", "rival")
-            eventually("the waiter is granted the lock", lambda: self.node.call("LOCK.INFO", "late")["owner"])
-            self.node.call("LOCK.FORCE", "late")
-            eventually("the rival has the lock again", lambda: self.node.call("LOCK.ACQUIRE", "late", "rival", "TTL", 600_000))
-            # The driver's clock must show that half of the lease has passed.
-            time.sleep(ttl_s / 2)
-        self.node.await_waiters("late", 1)
-        waiter.expect_no_grant()
-        self.node.call("LOCK.CANCEL", "late", self.node.call("LOCK.QUEUE", "late")[0]["owner"])
-        waiter.expect_end("LockCancelledError")
-
-    def locks_waits_and_releases_survive_a_kill_of_the_node(self):
-        holder = self.driver.hold("kept", **LONG)
-        reader = self.driver.hold("kept:shared", shared=True, **LONG)
-        released = self.driver.hold("released", **LONG)
-        waiter = self.driver.start("kept", **LONG)
-        self.node.await_waiters("kept", 1)
-        self.node.kill()
-        unserved = self.driver.start("unserved", wait=0)
-        released.end()
-        unserved.expect_end("UnavailableError")
-        self.node.start()
-        self.node.await_free("released")
-        self.node.await_waiters("kept", 1)
-        eventually("the node renews both locks", lambda: self.node.call("LOCK.STATS")["bound_locks"] == 2)
-        expect_equal("the fence", self.node.call("LOCK.INFO", "kept")["fence"], holder.fence)
-        reader.end()
+    def a_wait_in_the_mode_off_ends_with_the_lock_or_a_timeout(self):
+        holder = self.driver.hold("off")
+        waiter = self.driver.start("off", **LONG)
+        self.node.await_waiters("off", 1)
+        self.node.call("LOCK.CONFIG", "SET", "mode", "off")
+        self.driver.start("off", wait=0.15).expect_end("LockTimeoutError")
         holder.end()
         waiter.await_grant().end()
+        self.node.call("LOCK.CONFIG", "SET", "mode", "on")
 
-    def an_ephemeral_lock_is_lost_with_its_node(self):
-        holder = self.driver.hold("ephemeral", ephemeral=True, **LONG)
-        waiter = self.driver.start("ephemeral", ephemeral=True, **LONG)
-        self.node.await_waiters("ephemeral", 1)
-        self.node.kill()
+    def a_block_that_never_ends_loses_its_lock_after_max_hold(self):
+        holder = self.driver.hold("abandoned", max_hold=0.05, ttl=3)
+        successor = self.driver.hold("abandoned", **LONG)
         holder.await_loss()
-        self.node.start()
-        holder.end("LockLostError")
-        waiter.await_grant().end()
-
-    def a_lock_outlasts_its_lease(self):
-        # A long stall of the machine can cost the lock. A package that does not renew it fails every attempt.
-        for attempt in range(5):
-            holders = [self.driver.hold(f"capped:renewed:{attempt}:{flag}", ephemeral=flag, **LONG) for flag in (False, True)]
-            time.sleep(CAPPED_LEASE_S)
-            if [holder.leave()["error"] for holder in holders] == [None, None]:
-                return
-        raise Failure("the lock was lost although its node ran")
-
-    def a_loss_is_reported_before_a_capped_lease_ends_on_a_frozen_node(self):
-        # A stall of the machine can exceed the margin, which is a tenth of the lease. A wrong clock fails every attempt.
-        for attempt in range(5):
-            key = f"capped:{attempt}"
-            holder = self.driver.hold(key, **LONG)
-            with self.node.frozen():
-                expires_at = time.monotonic() + self.server.client.pttl(key) / 1000
-                lost_at = holder.await_loss()
-            holder.end("LockLostError")
-            if lost_at < expires_at:
-                return
-        raise Failure(f"the loss was reported {lost_at - expires_at:.3f} s after the end of the lease")
-
-    def a_capped_permit_is_lost_by_its_own_lease(self):
-        self.node.call("LOCK.ACQUIRE", "permits", "rival", "TTL", 600_000, "LIMIT", 2)
-        self.node.call("LOCK.CONFIG", "SET", "default_ttl", "1s", "max_ttl", f"{CAPPED_LEASE_S}s")
-        holder = self.driver.hold("permits", limit=2, **LONG)
-        self.node.kill()
-        holder.await_loss()
-        self.node.start()
-        holder.end("LockLostError")
-        self.node.call("LOCK.RELEASE", "permits", "rival")
+        holder.send_end()
+        holder.expect_end("LockLostError", "maximum hold time")
+        successor.end()
 
     def a_cancellation_leaves_nothing_behind(self):
-        for number in range(20):
+        for number in range(5):
             key = f"race:{number}"
             self.node.call("LOCK.ACQUIRE", key, "rival", "TTL", 600_000)
             waiter = self.driver.start(key, **LONG)

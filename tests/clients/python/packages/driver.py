@@ -1,8 +1,9 @@
-"""A process that uses an installed package: package_driver.py or package-driver.mjs.
+"""A process that uses an installed package: package_driver.py, package-driver.mjs or the program in go-package.
 
 Requests and events are lines of JSON. `hold` starts a block, which then serves the requests that are sent `to` it: `guard`, a nested `hold`, and
 `end`. A block reports `held`, `guarded`, `lost` and `done`. `cancel` cancels a task, and `close` closes the locks. `contend` starts tasks that take
 turns until `stop`, and report `worked`, `cancelled` and `failed`. Options are in seconds, and times are those of the system's monotonic clock.
+Errors have their names in Python.
 """
 
 import collections
@@ -19,10 +20,14 @@ from harm.ports import HOST
 from harm.report import Failure
 from harm.wait import TIMEOUT_S, eventually
 
+from .go import build_go
 from .servers import frozen
 
 CLIENTS = Path(__file__).resolve().parents[2]
 PYTHON_LIBRARIES = ("threads", "asyncio")
+RACE_OPTIONS = "halt_on_error=1 atexit_sleep_ms=0"
+# A lock that is left behind with this lease outlasts every wait of a test.
+LONG = {"ttl": 600, "wait": 600}
 
 
 class Driver:
@@ -34,12 +39,14 @@ class Driver:
         settings = json.dumps({"library": library, "mode": "plain", "host": HOST, "port": port, **settings})
         if library in PYTHON_LIBRARIES:
             command = [projects / "python/bin/python", "-B", CLIENTS / "python/package_driver.py", settings]
+        elif library == "go":
+            command = [build_go(projects).driver, settings]
         else:
             command = ["node", CLIENTS / "node/package-driver.mjs", projects / "node", settings]
         self._errors = cleanup.enter_context(tempfile.TemporaryFile("w+"))  # noqa: SIM115 - `cleanup` closes it
         self._child = subprocess.Popen(
             ["setpriv", "--pdeathsig", "KILL", *command],
-            env={**os.environ, "PYTHONPATH": str(projects / f"redis-py-{redis_py}") if redis_py else ""},
+            env={**os.environ, "GORACE": RACE_OPTIONS, "PYTHONPATH": str(projects / f"redis-py-{redis_py}") if redis_py else ""},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self._errors,
@@ -73,7 +80,7 @@ class Driver:
         return self.events[name, event].pop(0)
 
     def start(self, key, nesting=None, **options):
-        block = Block(self, f"{key} #{next(self._ids)}")
+        block = Block(self, key, f"{key} #{next(self._ids)}")
         self.send("hold", id=block.name, key=key, options=options, **(nesting or {}))
         return block
 
@@ -90,7 +97,9 @@ class Driver:
 
 
 class Block:
-    def __init__(self, driver, name):
+    def __init__(self, driver, key, name):
+        self.key = key
+        self.library = driver.library
         self.name = name
         self._driver = driver
 
@@ -115,6 +124,10 @@ class Block:
         """The block starts a task with the new one."""
         return self._driver.start(key, {"to": self.name, "is_awaited": False}, **options)
 
+    def through(self, key, **options):
+        """The block starts a task, which takes the new one through the block's lock."""
+        return self._driver.start(key, {"to": self.name, "is_awaited": False, "is_through": True}, **options)
+
     def guard(self, *command, error=None):
         self._driver.send("guard", to=self.name, command=command)
         expect_equal(f"the error of {command} in {self.name}", self._driver.take(self.name, "guarded")["error"], error)
@@ -122,13 +135,16 @@ class Block:
     def cancel(self):
         self._driver.send("cancel", id=self.name)
 
+    def send_end(self):
+        self._driver.send("end", to=self.name)
+
     def leave(self):
         """Ends the block, and returns its `done` event."""
-        self._driver.send("end", to=self.name)
+        self.send_end()
         return self._driver.take(self.name, "done")
 
     def end(self, error=None):
-        self._driver.send("end", to=self.name)
+        self.send_end()
         self.expect_end(error)
 
     def expect_end(self, error, text=""):

@@ -1,4 +1,4 @@
-"""200 tasks in four processes take turns through two nodes, while nodes and the master go away."""
+"""200 tasks in five processes take turns through two nodes, while nodes and the master go away."""
 
 import itertools
 
@@ -7,7 +7,7 @@ from harm.report import Failure
 from harm.wait import eventually
 
 KEYS = [f"turns:{number}" for number in range(4)]
-TASKS_PER_PROCESS = 50
+TASKS_PER_PROCESS = 40
 TURNS_PER_PHASE = 20
 TURNS_UNTIL_STARVATION = 20_000
 

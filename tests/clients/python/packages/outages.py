@@ -1,15 +1,17 @@
-"""A node or a master hangs, or a holder dies."""
+"""A node or the upstream hangs or is away, or a holder dies."""
 
 import time
 
 from application.expect import expect_equal
 from harm.wait import eventually
 
+from .recovery import end_all
 from .servers import frozen
 
 # Long enough for a busy machine, and shorter than the 8 s for which a node waits for a master that hangs.
 LEASE_S = 6
-HUNG_HOLDS_PER_DRIVER = 5
+HUNG_HOLDS_PER_DRIVER = 10
+HEALTHY_HOLDS_PER_DRIVER = 40
 RENEWAL_INTERVAL_S = 5
 
 
@@ -23,22 +25,39 @@ def check_frozen_node(drivers, nodes):
 
 
 def check_hung_master(drivers, node, topology):
+    def start(driver, name, master, **options):
+        return driver.start(topology.key_on_each_master(f"{driver.library}:{name}")[master], **options)
+
     doomed, healthy = [], []
     for driver in drivers:
-        for number in range(HUNG_HOLDS_PER_DRIVER):
-            doomed.append(driver.hold(topology.key_on_each_master(f"{driver.library}:{number}")[0], ttl=LEASE_S))
-        healthy.append(driver.hold(topology.key_on_each_master(f"{driver.library}:healthy")[1], ttl=LEASE_S))
+        doomed += [start(driver, number, 0, ttl=LEASE_S) for number in range(HUNG_HOLDS_PER_DRIVER)]
+        healthy += [start(driver, number, 1 + number % 2, ttl=LEASE_S) for number in range(HEALTHY_HOLDS_PER_DRIVER)]
+        doomed.append(start(driver, "ephemeral", 0, ttl=LEASE_S, ephemeral=True))
+        healthy.append(start(driver, "ephemeral", 1, ttl=LEASE_S, ephemeral=True))
+    for holder in doomed + healthy:
+        holder.await_grant()
     with frozen(topology.masters[0]._child):
         for holder in doomed:
             holder.await_loss()
+        # Their releases hang too.
+        end_all(doomed, "LockLostError")
+        for driver in drivers:
+            # A call that has waited behind one for the master is not served within its wait.
+            start(driver, "new", 2, wait=0).await_grant().end()
         # A lease that was renewed before the master stopped is over too.
         time.sleep(LEASE_S / 2)
-        for driver, holder in zip(drivers, healthy, strict=True):
-            holder.end()
-            driver.hold(topology.key_on_each_master(f"{driver.library}:new")[2]).end()
-    for holder in doomed:
-        holder.end("LockLostError")
+        end_all(healthy)
     eventually("the node renews no lock", lambda: node.call("LOCK.STATS")["bound_locks"] == 0)
+
+
+def check_upstream_outage(drivers, server):
+    """The upstream is away during a renewal and a call for another lock, whose release it delays for more than its lease."""
+    holders = [driver.hold(f"{driver.library}:{flag}", ephemeral=flag, ttl=600) for driver in drivers for flag in (False, True)]
+    server.shut_down()
+    for block in [driver.start("new", ephemeral=True, ttl=1, wait=RENEWAL_INTERVAL_S + 1) for driver in drivers]:
+        block.expect_end("UnavailableError")
+    server.start()
+    end_all(holders)
 
 
 def check_killed_holders(drivers, node):

@@ -16,37 +16,43 @@ from harm.report import Failure
 from harm.wait import TIMEOUT_S
 
 from .driver import CLIENTS
+from .go import build_go
 
 PROGRAM_TIMEOUT_S = 300
 REQUESTS = 100
 
 
-def _run(*command, is_quiet=True, **options):
+def run(*command, is_quiet=True, **options):
     result = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_S, check=False, **options)
     if result.returncode or (is_quiet and result.stderr):
         raise Failure(f"{command} has ended with {result.returncode}:\n{result.stdout}{result.stderr}")
+    return result.stdout
 
 
-def _make_folder(cleanup):
+def make_folder(cleanup):
     return Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="lockgate-test-")))
 
 
 def install_wheel(cleanup, python, projects):
     """Returns the interpreter of a project with the package, and the newest redis-py for that Python."""
-    folder = _make_folder(cleanup)
-    _run(python.resolve(), "-m", "venv", folder)
-    _run(folder / "bin/pip", "install", "--quiet", *projects.glob("lockgate-*.whl"), is_quiet=False)
+    folder = make_folder(cleanup)
+    run(python.resolve(), "-m", "venv", folder)
+    run(folder / "bin/pip", "install", "--quiet", *projects.glob("lockgate-*.whl"), is_quiet=False)
     return folder / "bin/python"
 
 
 def check_python(python, node):
-    _run(python, "-I", CLIENTS / "python/package_programs.py", str(node.port))
+    run(python, "-I", CLIENTS / "python/package_programs.py", str(node.port))
+
+
+def check_go(projects, node):
+    run(build_go(projects).tests, env={**os.environ, "NODE_ADDRESS": f"{HOST}:{node.port}"})
 
 
 class Gunicorn(Process):
     def __init__(self, cleanup, projects, node, flags):
         [package_folder] = projects.glob("python/lib/*/site-packages")
-        self._command = ["env", f"NODE_PORT={node.port}", f"HOME={_make_folder(cleanup)}", sys.executable, "-B", "-m", "gunicorn", *flags]
+        self._command = ["env", f"NODE_PORT={node.port}", f"HOME={make_folder(cleanup)}", sys.executable, "-B", "-m", "gunicorn", *flags]
         self._command += ["--worker-class=gevent", "--workers=2", f"--pythonpath={package_folder},{CLIENTS / 'python'}"]
         super().__init__(cleanup)
         # A master that is killed leaves its workers behind.
@@ -68,7 +74,7 @@ class Gunicorn(Process):
 
 def check_gunicorn(cleanup, projects, node):
     # Django can be preloaded only if gevent has patched the master.
-    config = _make_folder(cleanup) / "patch.py"
+    config = make_folder(cleanup) / "patch.py"
     config.write_text("from gevent import monkey\nmonkey.patch_all()\n")
     for flags in ([], ["--preload", f"--config={config}"]):
         node.client.delete("site:count")
@@ -82,21 +88,21 @@ def check_gunicorn(cleanup, projects, node):
 
 
 def check_node(cleanup, projects, node):
-    folder = _make_folder(cleanup)
+    folder = make_folder(cleanup)
     shutil.copytree(CLIENTS / "node/package-programs", folder, dirs_exist_ok=True)
     (folder / "node_modules").symlink_to(projects / "node/node_modules")
     options = {"cwd": folder, "env": {**os.environ, "NODE_PORT": str(node.port)}}
-    _run(CLIENTS / "node/node_modules/.bin/jest", "--no-cache", "--runInBand", f"--testTimeout={TIMEOUT_S * 1000}", is_quiet=False, **options)
+    run(CLIENTS / "node/node_modules/.bin/jest", "--no-cache", "--runInBand", f"--testTimeout={TIMEOUT_S * 1000}", is_quiet=False, **options)
 
     tools = CLIENTS.parents[1] / "clients/typescript/node_modules"
     sources = [shutil.copy(folder / "scoped.txt", folder / f"scoped.{kind}") for kind in ("cts", "mts")]
     sources.append(shutil.copy(folder / "fakes.txt", folder / "fakes.cts"))
     flags = ["--strict", "--module", "node16", "--target", "es2022", "--skipLibCheck", "--typeRoots", tools / "@types", "--types", "node"]
-    _run(tools / ".bin/tsc", *flags, *sources, **options)
+    run(tools / ".bin/tsc", *flags, *sources, **options)
     # The declarations must not need the types of Node.js.
-    _run(tools / ".bin/tsc", "--strict", "--noEmit", "--skipDefaultLibCheck", "node_modules/lockgate/dist/index.d.ts", **options)
+    run(tools / ".bin/tsc", "--strict", "--noEmit", "--skipDefaultLibCheck", "node_modules/lockgate/dist/index.d.ts", **options)
     for program in ("scoped.cjs", "scoped.mjs", "dropped.cjs", "fakes.cjs"):
-        _run("node", "--expose-gc", program, **options)
-    _run("node", "nesting.cjs", tools / "typescript", "es5", "es2016", "es2017", **options)
+        run("node", "--expose-gc", program, **options)
+    run("node", "nesting.cjs", tools / "typescript", "es5", "es2016", "es2017", **options)
     # Without these traces, Node.js stands for runtimes that lack them, such as Bun.
-    _run("node", "--no-async-stack-traces", "nesting.cjs", tools / "typescript", "es2017", **options)
+    run("node", "--no-async-stack-traces", "nesting.cjs", tools / "typescript", "es2017", **options)

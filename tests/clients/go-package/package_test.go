@@ -1,0 +1,198 @@
+package main
+
+// What is special to Go. check_packages.py runs these tests, and gives them a node.
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"os"
+	"runtime"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	lockgate "lockgate.invalid/lockgate.git/clients/go"
+)
+
+func start(t *testing.T, options redis.Options) (*lockgate.Locks, *redis.Client) {
+	t.Helper()
+	if options.Addr = os.Getenv("NODE_ADDRESS"); options.Addr == "" {
+		t.Skip("NODE_ADDRESS is not set")
+	}
+	client := redis.NewClient(&options)
+	locks := lockgate.New(client, lockgate.WithLogger(slog.New(slog.NewTextHandler(t.Output(), nil))))
+	t.Cleanup(func() { expect(t, errors.Join(locks.Close(), client.Close(), awaitNoGoroutines())) })
+	return locks, client
+}
+
+// expect fails unless err matches all kinds, or is nil if there are none.
+func expect(t *testing.T, err error, kinds ...error) {
+	t.Helper()
+	if len(kinds) == 0 && err != nil || slices.ContainsFunc(kinds, func(kind error) bool { return !errors.Is(err, kind) }) {
+		t.Fatalf("expected %v, but got %v", kinds, err)
+	}
+}
+
+func eventually(t *testing.T, description string, condition func() bool) {
+	t.Helper()
+	for start := time.Now(); !condition(); time.Sleep(10 * time.Millisecond) {
+		if time.Since(start) > patience {
+			t.Fatal("timed out waiting until", description)
+		}
+	}
+}
+
+func acquire(t *testing.T, locks *lockgate.Locks, options ...lockgate.Option) *lockgate.Lock {
+	t.Helper()
+	lock, err := locks.Acquire(t.Context(), t.Name(), options...)
+	expect(t, err)
+	return lock
+}
+
+func isFree(t *testing.T, locks *lockgate.Locks) bool {
+	holders, err := locks.Holders(t.Context(), t.Name())
+	return err == nil && len(holders) == 0
+}
+
+func TestACanceledContextGetsNoFreeLock(t *testing.T) {
+	locks, _ := start(t, redis.Options{})
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	_, err := locks.Acquire(ctx, t.Name())
+	expect(t, err, context.Canceled)
+}
+
+func TestADeadlineEndsTheWait(t *testing.T) {
+	locks, _ := start(t, redis.Options{})
+	lock := acquire(t, locks)
+	defer lock.Release()
+	// On a busy machine the deadline can pass before the node has answered, which is ErrUnavailable.
+	eventually(t, "a wait ends with a timeout", func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		_, err := locks.Acquire(ctx, t.Name())
+		expect(t, err, context.DeadlineExceeded)
+		named, ok := errors.AsType[*lockgate.Error](err)
+		return errors.Is(err, lockgate.ErrTimeout) && ok && named.Key == t.Name()
+	})
+	_, err := locks.TryAcquire(t.Context(), t.Name())
+	expect(t, err, lockgate.ErrTimeout)
+}
+
+func TestTheContextOfALockOutlastsThatOfItsCallAndEndsWithItsRelease(t *testing.T) {
+	type name struct{}
+	locks, _ := start(t, redis.Options{})
+	ctx, cancel := context.WithCancel(context.WithValue(t.Context(), name{}, "ann"))
+	lock, err := locks.Acquire(ctx, t.Name())
+	cancel()
+	expect(t, errors.Join(err, lock.Context().Err()))
+	if lock.Context().Value(name{}) != "ann" {
+		t.Fatal("the value of the call's context is missing")
+	}
+	expect(t, errors.Join(lock.Release(), lock.Release()))
+	expect(t, lock.Context().Err(), context.Canceled)
+	_, err = lock.Acquire(t.Context(), "other")
+	expect(t, err, lockgate.ErrLost)
+}
+
+func TestDoReturnsTheLossAndTheErrorOfItsWork(t *testing.T) {
+	locks, client := start(t, redis.Options{})
+	own := errors.New("own")
+	expect(t, locks.Do(t.Context(), t.Name(), func(ctx context.Context, lock *lockgate.Lock) error {
+		expect(t, client.Do(t.Context(), "LOCK.FORCE", lock.Key()).Err())
+		<-ctx.Done()
+		expect(t, context.Cause(ctx), lockgate.ErrLost)
+		return own
+	}), lockgate.ErrLost, own)
+}
+
+func TestDoReleasesAfterAPanic(t *testing.T) {
+	locks, _ := start(t, redis.Options{})
+	defer func() {
+		if recover() != "own" {
+			t.Fatal("the panic has not reached the caller")
+		}
+		eventually(t, "the lock is free", func() bool { return isFree(t, locks) })
+	}()
+	_ = locks.Do(t.Context(), t.Name(), func(context.Context, *lockgate.Lock) error { panic("own") })
+}
+
+func TestADroppedLockIsReleased(t *testing.T) {
+	locks, _ := start(t, redis.Options{})
+	acquire(t, locks, lockgate.WithTTL(time.Second))
+	eventually(t, "the lock is free", func() bool {
+		runtime.GC()
+		return isFree(t, locks)
+	})
+}
+
+func TestHoldersAreListedInEitherProtocol(t *testing.T) {
+	for _, protocol := range []int{2, 3} {
+		locks, _ := start(t, redis.Options{Protocol: protocol})
+		lock := acquire(t, locks, lockgate.WithMeta("note"), lockgate.WithLimit(3), lockgate.WithPermits(2))
+		holders, err := locks.Holders(t.Context(), t.Name())
+		expect(t, errors.Join(err, lock.Release(), locks.Close()))
+		if len(holders) != 1 || holders[0].TTL <= 0 {
+			t.Fatal(holders)
+		}
+		holders[0].TTL, holders[0].Client = 0, ""
+		if holders[0] != (lockgate.Holder{Owner: lock.Owner(), Fence: lock.Fence(), Permits: 2, Meta: "note"}) {
+			t.Fatal(holders)
+		}
+	}
+}
+
+func TestWaitersNeedNoConnectionOfThePool(t *testing.T) {
+	const count = 60
+	locks, client := start(t, redis.Options{PoolSize: 1})
+	lock := acquire(t, locks)
+	results := make(chan error)
+	for range count {
+		go func() {
+			results <- locks.Do(t.Context(), t.Name(), func(ctx context.Context, lock *lockgate.Lock) error {
+				return lock.Guard(ctx, "INCR", "turns").Err()
+			})
+		}()
+	}
+	eventually(t, "all wait", func() bool {
+		queue, _ := client.Do(t.Context(), "LOCK.QUEUE", t.Name()).Slice()
+		return len(queue) == count
+	})
+	expect(t, lock.Release())
+	for range count {
+		expect(t, <-results)
+	}
+}
+
+type countingSocket struct {
+	net.Conn
+	writes *atomic.Int64
+}
+
+func (s countingSocket) Write(data []byte) (int, error) {
+	// A poll is sent only if the machine has stalled during the hold, and delays nothing.
+	if !bytes.Contains(data, []byte("LOCK.POLL")) {
+		s.writes.Add(1)
+	}
+	return s.Conn.Write(data)
+}
+
+func TestAFreeLockAndItsReleaseTakeTwoRoundTripsThroughTheClientsDialer(t *testing.T) {
+	var writes atomic.Int64
+	locks, _ := start(t, redis.Options{Dialer: func(ctx context.Context, network, address string) (net.Conn, error) {
+		socket, err := new(net.Dialer).DialContext(ctx, network, address)
+		return countingSocket{socket, &writes}, err
+	}})
+	expect(t, acquire(t, locks).Release())
+	writes.Store(0)
+	expect(t, acquire(t, locks, lockgate.WithTTL(10*time.Minute)).Release())
+	if count := writes.Load(); count != 2 {
+		t.Fatal(count, "writes")
+	}
+}

@@ -1,0 +1,90 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"time"
+
+	lockgate "lockgate.invalid/lockgate.git/clients/go"
+)
+
+type request struct {
+	Op, ID, To string
+	Key        keys
+	Options    options
+	Command    []any
+	IsAwaited  bool `json:"is_awaited"`
+	IsThrough  bool `json:"is_through"`
+	Tasks      int
+	Keys       []string
+	task       *task
+}
+
+// keys is one key or a list.
+type keys []string
+
+func (k *keys) UnmarshalJSON(data []byte) error {
+	if data[0] == '"' {
+		data = []byte("[" + string(data) + "]")
+	}
+	return json.Unmarshal(data, (*[]string)(k))
+}
+
+type options struct {
+	Wait, TTL         *float64
+	MaxHold           *float64 `json:"max_hold"`
+	Priority          lockgate.Priority
+	Shared, Ephemeral bool
+	Limit, Permits    int
+}
+
+func (o options) toPackage() []lockgate.Option {
+	result := []lockgate.Option{lockgate.WithPriority(o.Priority)}
+	add := func(isGiven bool, option lockgate.Option) {
+		if isGiven {
+			result = append(result, option)
+		}
+	}
+	add(o.Wait != nil, lockgate.WithWait(toDuration(o.Wait)))
+	add(o.TTL != nil, lockgate.WithTTL(toDuration(o.TTL)))
+	add(o.MaxHold != nil, lockgate.WithMaxHold(toDuration(o.MaxHold)))
+	add(o.Shared, lockgate.WithShared())
+	add(o.Ephemeral, lockgate.WithEphemeral())
+	add(o.Limit != 0, lockgate.WithLimit(o.Limit))
+	add(o.Permits != 0, lockgate.WithPermits(o.Permits))
+	return result
+}
+
+func toDuration(seconds *float64) time.Duration {
+	if seconds == nil {
+		return 0
+	}
+	return time.Duration(*seconds * float64(time.Second))
+}
+
+// describe gives an error the name that it has in Python.
+func describe(err error) fields {
+	if err == nil {
+		return fields{"error": nil}
+	}
+	name := "ResponseError"
+	if _, ok := errors.AsType[*lockgate.Error](err); ok {
+		name = "LockError"
+	}
+	for kind, kindName := range map[error]string{
+		context.Canceled:              "cancelled",
+		lockgate.ErrTimeout:           "LockTimeoutError",
+		lockgate.ErrDeadlock:          "DeadlockError",
+		lockgate.ErrCanceled:          "LockCancelledError",
+		lockgate.ErrLost:              "LockLostError",
+		lockgate.ErrUnavailable:       "UnavailableError",
+		lockgate.ErrUnsupportedServer: "UnsupportedServerError",
+		lockgate.ErrInvalid:           "ValueError",
+	} {
+		if errors.Is(err, kind) {
+			name = kindName
+		}
+	}
+	return fields{"error": name, "text": err.Error()}
+}

@@ -1,0 +1,142 @@
+"""What all packages promise when time passes or something fails. Each step runs all libraries at once, so that they share its waits."""
+
+import contextlib
+import time
+from collections.abc import Callable
+from typing import Any
+
+from application.expect import expect_equal
+from harm.report import Failure
+from harm.topologies import Topology
+from harm.wait import eventually
+
+from .driver import LONG, Block, Driver
+from .servers import Node
+from .upstreams import Quorum, servers_with
+
+CAPPED_LEASE_S = 2
+CONFIG = f'[[lock_keys]]\nmatch = "capped:*"\nmax_ttl = "{CAPPED_LEASE_S}s"\n'
+ATTEMPTS = 5
+
+
+def end_all(blocks: list[Block], error: str | None = None) -> None:
+    for block in blocks:
+        block.send_end()
+    for block in blocks:
+        block.expect_end(error)
+
+
+class Recovery:
+    def __init__(self, drivers: list[Driver], node: Node, topology: Topology) -> None:
+        self.drivers = drivers
+        self.node = node
+        self.topology = topology
+
+    def steps(self) -> list[Callable[[], None]]:
+        return [
+            self.a_grant_that_arrives_late_starts_no_work,
+            self.a_lock_outlasts_its_lease,
+            self.a_renewal_finds_that_the_key_holds_data,
+            self.a_loss_is_reported_before_a_capped_lease_ends_on_a_frozen_node,
+            self.a_kill_of_the_node_costs_only_ephemeral_locks_and_short_leases,
+        ]
+
+    def _start(self, name: str, **options: Any) -> list[Block]:
+        return [driver.start(f"{name}:{driver.library}", **{**LONG, **options}) for driver in self.drivers]
+
+    def _hold(self, name: str, **options: Any) -> list[Block]:
+        return [block.await_grant() for block in self._start(name, **options)]
+
+    def _queue(self, name: str, **options: Any) -> list[Block]:
+        waiters = self._start(name, **options)
+        for waiter in waiters:
+            self.node.await_waiters(waiter.key, 1)
+        return waiters
+
+    def _take_as_rival(self, key: str, *options: Any) -> None:
+        eventually(f"the rival has {key}", lambda: self.node.call("LOCK.ACQUIRE", key, "rival", "TTL", 600_000, *options))
+
+    def a_grant_that_arrives_late_starts_no_work(self) -> None:
+        ttl_s = 2
+        for driver in self.drivers:
+            self._take_as_rival(f"late:{driver.library}")
+        waiters = self._queue("late", ttl=ttl_s)
+        with contextlib.ExitStack() as stack:
+            for driver, waiter in zip(self.drivers, waiters, strict=True):
+                stack.enter_context(driver.frozen())
+                self.node.call("LOCK.RELEASE", waiter.key, "rival")
+                eventually("the waiter is granted the lock", lambda key=waiter.key: self.node.call("LOCK.INFO", key)["owner"])
+                self.node.call("LOCK.FORCE", waiter.key)
+                self._take_as_rival(waiter.key)
+            # The drivers' clocks must show that half of the lease has passed.
+            time.sleep(ttl_s / 2)
+        for waiter in waiters:
+            self.node.await_waiters(waiter.key, 1)
+            waiter.expect_no_grant()
+            self.node.call("LOCK.CANCEL", waiter.key, self.node.call("LOCK.QUEUE", waiter.key)[0]["owner"])
+            waiter.expect_end("LockCancelledError")
+
+    def a_lock_outlasts_its_lease(self) -> None:
+        # A long stall of the machine can cost the lock. A package that does not renew it fails every attempt.
+        for attempt in range(ATTEMPTS):
+            holders = self._hold(f"capped:renewed:{attempt}") + self._hold(f"capped:ephemeral:{attempt}", ephemeral=True)
+            time.sleep(CAPPED_LEASE_S)
+            lost = [holder.key for holder in holders if holder.leave()["error"]]
+            if not lost:
+                return
+        raise Failure(f"{lost} were lost although their node ran")
+
+    def a_renewal_finds_that_the_key_holds_data(self) -> None:
+        holders = self._hold("capped:data") + self._hold("capped:data:ephemeral", ephemeral=True)
+        for holder in holders:
+            for server in servers_with(self.topology, holder.key):
+                server.client.set(holder.key, "data")
+        for holder in holders:
+            holder.await_loss()
+        end_all(holders, "LockLostError")
+
+    def a_loss_is_reported_before_a_capped_lease_ends_on_a_frozen_node(self) -> None:
+        # A stall of the machine can exceed the margin, which is a tenth of the lease. A wrong clock fails every attempt.
+        unproven = {driver.library for driver in self.drivers}
+        for attempt in range(ATTEMPTS):
+            holders = self._hold(f"capped:{attempt}")
+            with self.node.frozen():
+                expiries = [self._read_expiry(holder.key) for holder in holders]
+                unproven -= {holder.library for holder, expiry in zip(holders, expiries, strict=True) if holder.await_loss() < expiry}
+            end_all(holders, "LockLostError")
+            if not unproven:
+                return
+        raise Failure(f"{unproven} reported the loss after the end of the lease")
+
+    def _read_expiry(self, key: str) -> float:
+        return time.monotonic() + max(server.client.pttl(key) for server in servers_with(self.topology, key)) / 1000
+
+    def _hold_short_permits(self) -> list[Block]:
+        """The key lasts as long as the rival's lease, but a permit only as long as its own."""
+        for driver in self.drivers:
+            self._take_as_rival(f"permits:{driver.library}", "LIMIT", 2)
+        return self._hold("permits", limit=2, ttl=CAPPED_LEASE_S)
+
+    def a_kill_of_the_node_costs_only_ephemeral_locks_and_short_leases(self) -> None:
+        holders, readers, released = self._hold("kept"), self._hold("kept:shared", shared=True), self._hold("released")
+        ephemeral = self._hold("ephemeral", ephemeral=True)
+        waiters = self._queue("kept") + self._queue("ephemeral", ephemeral=True)
+        permits = [] if isinstance(self.topology, Quorum) else self._hold_short_permits()
+        self.node.kill()
+        unserved = self._start("unserved", wait=0)
+        end_all(released)
+        for block in unserved:
+            block.expect_end("UnavailableError")
+        for block in ephemeral + permits:
+            block.await_loss()
+        self.node.start()
+        for block in released:
+            self.node.await_free(block.key)
+        for waiter in waiters:
+            self.node.await_waiters(waiter.key, 1)
+        eventually("the node renews the locks", lambda: self.node.call("LOCK.STATS")["bound_locks"] == len(holders + readers))
+        for holder in holders:
+            expect_equal(f"the fence of {holder.key}", self.node.call("LOCK.INFO", holder.key)["fence"], holder.fence)
+        end_all(holders + readers)
+        end_all(ephemeral + permits, "LockLostError")
+        end_all([waiter.await_grant() for waiter in waiters])
