@@ -58,7 +58,7 @@ func (a *acquisition) take(ctx context.Context, key string, deadline time.Time) 
 		switch {
 		case isNew:
 			a.holds = append(a.holds, h)
-			a.locks.startTask(h, a.owner, deadline)
+			a.locks.startTask(ctx, h, a.owner, deadline)
 			if err := a.await(ctx, h, h.settled, nil); err != nil {
 				return err
 			}
@@ -136,6 +136,16 @@ func (a *acquisition) end(stop <-chan struct{}) {
 	})
 	patience := time.NewTimer(releasePatience)
 	defer patience.Stop()
+	// Several releases go in parallel, and one that can be interrupted goes in the background.
+	timeout := patience.C
+	if len(a.ending) > 1 || stop != nil {
+		timeout = nil
+	}
+	for _, h := range a.ending {
+		if isClosed(h.settled) && h.startRelease != nil && !h.startRelease(timeout) {
+			return
+		}
+	}
 	for _, h := range a.ending {
 		select {
 		case <-h.finished:

@@ -16,24 +16,46 @@ type leaseReply struct {
 	lease lease
 }
 
-// callForLease sends LOCK.ACQUIRE or LOCK.EXTEND, and learns the lease in the same round trip, because the server may have capped it.
-// mayAbandon decides whether to give up if the reply is overdue. The reply has its number even if only the lease could not be read.
-func callForLease(c *connection, name holdName, command []string, mayAbandon func(*call) bool) (leaseReply, *Error) {
-	isOld := c.lacksWithTTL.Load()
-	commands := [][]string{command}
-	if isOld {
+// leaseCall is a LOCK.ACQUIRE or LOCK.EXTEND that was sent. It learns the lease in the same round trip, because the server may have capped it.
+type leaseCall struct {
+	*call
+	connection *connection
+	name       holdName
+	command    []string
+	sentAt     time.Time
+	// It was sent without WITHTTL.
+	isOld bool
+}
+
+func sendForLease(c *connection, name holdName, command []string) *leaseCall {
+	sent := &leaseCall{connection: c, name: name, command: command, sentAt: time.Now(), isOld: c.lacksWithTTL.Load()}
+	if sent.isOld {
 		// A forwarded PTTL would be faster, but an outage of the upstream closes the connection that has sent one.
-		commands = append(commands, []string{"LOCK.HOLDERS", name.key, "OWNER", name.owner})
+		sent.call = c.send(false, command, []string{"LOCK.HOLDERS", name.key, "OWNER", name.owner})
 	} else {
-		commands[0] = slices.Concat(command, []string{"WITHTTL"})
+		sent.call = c.send(false, slices.Concat(command, []string{"WITHTTL"}))
 	}
-	result := leaseReply{number: -1, lease: lease{start: time.Now()}}
-	sent := c.send(false, commands...)
-	replies, err := c.await(sent, mayAbandon(sent))
+	return sent
+}
+
+// isGranted reports whether a success with its lease has arrived, so that await returns it at once.
+func (sent *leaseCall) isGranted() bool {
+	if !isClosed(sent.done) {
+		return false
+	}
+	_, isArray := sent.replies[0].([]any)
+	return isArray
+}
+
+// await gives up if the reply is overdue and mayAbandon agrees. The reply has its number even if only the lease could not be read.
+func (sent *leaseCall) await(mayAbandon func(*call) bool) (leaseReply, *Error) {
+	c, name, isOld := sent.connection, sent.name, sent.isOld
+	result := leaseReply{number: -1, lease: lease{start: sent.sentAt}}
+	replies, err := c.await(sent.call, mayAbandon(sent.call))
 	if err != nil {
 		if !isOld && (strings.HasPrefix(err.text, "ERR syntax error") || strings.HasPrefix(err.text, "ERR wrong number")) {
 			c.lacksWithTTL.Store(true)
-			return callForLease(c, name, command, mayAbandon)
+			return sendForLease(c, name, sent.command).await(mayAbandon)
 		}
 		return result, err
 	}

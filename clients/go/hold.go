@@ -18,6 +18,8 @@ type hold struct {
 	settled chan struct{}
 	refusal *Error
 	fence   int64
+	// Set with the grant if no goroutine waits for ended yet. The last user then has to call it. See holdTask.releaseAtOnce.
+	startRelease func(timeout <-chan time.Time) (isInTime bool)
 	// Closed when its last user has left, or its maximum hold time is over.
 	ended chan struct{}
 	// Closed when the server has confirmed the release, or the task has given up.

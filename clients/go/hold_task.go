@@ -15,12 +15,14 @@ const (
 	maxRequestWait = 24 * time.Hour
 )
 
-// holdTask takes, renews and releases the lock of one hold, on a goroutine of its own.
+// holdTask takes, renews and releases the lock of one hold. One goroutine at a time runs it.
 type holdTask struct {
 	hold     *hold
 	sessions sessions
 	// The end of the wait.
 	deadline time.Time
+	// Called last. Its argument says whether the owner's name can be used for the key again.
+	onFinish func(isNameReusable bool)
 
 	// The connection for which the node renews the lock.
 	home link
@@ -31,13 +33,16 @@ type holdTask struct {
 	// A command got no reply, and could still take effect.
 	hasUnansweredRequest bool
 	wasRenewalAbandoned  bool
+	// Commands that the caller's goroutine has sent, and whose replies it has left to the task.
+	sentRequest *leaseCall
+	sentRelease *call
 }
 
-// run reports whether the owner's name can be used for the key again.
-func (t *holdTask) run() bool {
+func (t *holdTask) run() {
 	err := t.acquire()
 	if err == nil {
 		t.hold.grant(t.fence, t.lease)
+		sleep(t.timeUntilWatch(), t.hold.ended)
 		t.keep()
 	} else {
 		t.hold.refuse(err)
@@ -45,18 +50,26 @@ func (t *holdTask) run() bool {
 	if t.fence != 0 || t.hasUnansweredRequest {
 		t.release(err == nil)
 	}
+	t.finish()
+}
+
+func (t *holdTask) timeUntilWatch() time.Duration {
+	return min(watchDelay, time.Until(t.lease.renewsAt()))
+}
+
+func (t *holdTask) finish() {
 	t.detach(&t.home)
 	t.detach(&t.side)
-	return !t.hasUnansweredRequest
+	t.onFinish(!t.hasUnansweredRequest)
 }
 
 // acquire asks until the lock is granted. Asking again is safe, and keeps the position in the queue.
 func (t *holdTask) acquire() *Error {
-	for !isClosed(t.hold.ended) {
+	for t.sentRequest != nil || !isClosed(t.hold.ended) {
 		askedAt := time.Now()
 		isGranted, err := t.ask()
 		now := time.Now()
-		if isGranted && t.lease.left(now) <= t.lease.length/2 {
+		if isGranted && t.lease.isHalfOver(now) {
 			err = newError("its lease was half over when its grant arrived", ErrUnavailable)
 		}
 		switch {
@@ -83,8 +96,10 @@ var (
 )
 
 func (t *holdTask) ask() (bool, *Error) {
-	if err := t.connect(&t.home, t.homeSession(), t.home.connection); err != nil || isClosed(t.hold.ended) {
-		return false, err
+	if t.sentRequest == nil {
+		if err := t.connect(&t.home, t.homeSession(), t.home.connection); err != nil || isClosed(t.hold.ended) {
+			return false, err
+		}
 	}
 	isGranted, err := t.request()
 	if err.is(ErrUnavailable) {
@@ -93,13 +108,22 @@ func (t *holdTask) ask() (bool, *Error) {
 	return isGranted, err
 }
 
-// request sends LOCK.ACQUIRE, and follows it to its outcome even after a cancellation, because that may be a grant.
-func (t *holdTask) request() (bool, *Error) {
+func (t *holdTask) sendRequest() *leaseCall {
 	command := t.command("LOCK.ACQUIRE", t.hold.request.arguments()...)
 	if wait := min(time.Until(t.deadline), maxRequestWait); wait > 0 {
 		command = append(command, "WAIT", formatMilliseconds(wait), "ASYNC")
 	}
-	reply, err := callForLease(t.home.connection, t.hold.name, command, neverAbandon)
+	return sendForLease(t.home.connection, t.hold.name, command)
+}
+
+// request follows a LOCK.ACQUIRE to its outcome even after a cancellation, because that may be a grant.
+func (t *holdTask) request() (bool, *Error) {
+	sent := t.sentRequest
+	if sent == nil {
+		sent = t.sendRequest()
+	}
+	t.sentRequest = nil
+	reply, err := sent.await(neverAbandon)
 	if reply.number > 0 {
 		t.fence, t.lease = reply.number, reply.lease
 	}
@@ -163,7 +187,6 @@ func (t *holdTask) awaitOutcome() (outcome, *Error) {
 
 // keep renews the lease until the hold ends. The node does that too, but only a reply tells this process that the lock is still held.
 func (t *holdTask) keep() {
-	sleep(min(watchDelay, time.Until(t.lease.renewsAt())), t.hold.ended)
 	var failure *Error
 	for !isClosed(t.hold.ended) && t.hold.checkLease() == nil {
 		if !t.awaitRenewal(failure) {
@@ -228,7 +251,7 @@ func (t *holdTask) renew(used link, mayAbandon func(*call) bool) (bool, *Error) 
 	if t.hold.request.isEphemeral {
 		command = t.command("LOCK.EXTEND", ttl, "FENCE", fence)
 	}
-	reply, err := callForLease(used.connection, t.hold.name, command, mayAbandon)
+	reply, err := sendForLease(used.connection, t.hold.name, command).await(mayAbandon)
 	if err.showsData() {
 		return false, nil
 	}
@@ -239,27 +262,36 @@ func (t *holdTask) renew(used link, mayAbandon func(*call) bool) (bool, *Error) 
 	return true, nil
 }
 
+func (t *holdTask) sendRelease(used link) *call {
+	// An unanswered request may have got another fence.
+	if t.hasUnansweredRequest {
+		return used.send(false, t.command("LOCK.RELEASE"))
+	}
+	return used.send(false, t.command("LOCK.RELEASE", "FENCE", strconv.FormatInt(t.fence, 10)))
+}
+
 // release retries for one lease, after which the lock has expired unless a node renews it.
 func (t *holdTask) release(wasHeld bool) {
 	startedAt := time.Now()
-	command := t.command("LOCK.RELEASE")
-	// An unanswered request may have got another fence.
-	if !t.hasUnansweredRequest {
-		command = append(command, "FENCE", strconv.FormatInt(t.fence, 10))
-	}
 	home, used, through := t.home.connection, &t.home, t.homeSession()
 	if t.hold.request.isEphemeral && t.hold.checkLease() != nil {
 		used, through = &t.side, t.sessions.regular
 	}
 	for isFirst := true; ; time.Sleep(retryInterval) {
-		var reply any
 		if wasHeld {
 			t.checkEphemeral(home)
 		}
-		err := t.connect(used, through, used.connection)
+		var err *Error
+		if t.sentRelease == nil {
+			if err = t.connect(used, through, used.connection); err == nil {
+				t.sentRelease = t.sendRelease(*used)
+			}
+		}
 		if err == nil {
-			reply, err = used.call(command...)
-			if wasHeld && (err.showsData() || isFirst && err == nil && reply != int64(1)) {
+			var replies []any
+			replies, err = used.await(t.sentRelease, false)
+			t.sentRelease = nil
+			if wasHeld && (err.showsData() || isFirst && err == nil && replies[0] != int64(1)) {
 				t.hold.lose("it was no longer held at its release")
 			}
 			isFirst = false

@@ -27,3 +27,7 @@ func (l lease) trustedUntil() time.Time {
 func (l lease) left(now time.Time) time.Duration {
 	return l.length - now.Sub(l.start)
 }
+
+func (l lease) isHalfOver(now time.Time) bool {
+	return l.left(now) <= l.length/2
+}

@@ -144,7 +144,7 @@ func (l *Locks) forget(a *acquisition) {
 }
 
 // startTask has the hold granted or refused, and removes it from its owner at its end.
-func (l *Locks) startTask(h *hold, o *owner, deadline time.Time) {
+func (l *Locks) startTask(ctx context.Context, h *hold, o *owner, deadline time.Time) {
 	pair, err := l.addHold(h)
 	if err != nil {
 		h.refuse(err)
@@ -152,12 +152,12 @@ func (l *Locks) startTask(h *hold, o *owner, deadline time.Time) {
 		close(h.finished)
 		return
 	}
-	go func() {
-		task := holdTask{hold: h, sessions: pair, deadline: deadline}
-		o.remove(h.key, task.run())
+	task := &holdTask{hold: h, sessions: pair, deadline: deadline, onFinish: func(isNameReusable bool) {
+		o.remove(h.key, isNameReusable)
 		l.removeHold(h, pair)
 		close(h.finished)
-	}()
+	}}
+	task.start(ctx, l.closed)
 }
 
 func (l *Locks) addHold(h *hold) (sessions, *Error) {
