@@ -1,4 +1,4 @@
-"""Measures a free lock and its release with the Python package, beside redis-py's Lock through the same node.
+"""Measures a free lock and its release with the Python and Go packages, beside redis-py's Lock and redsync through the same node.
 
 With --docs the table goes to docs/contributing/benchmarks/README.md.
 """
@@ -18,6 +18,8 @@ from side_by_side.report import write_between_marks
 ROOT = Path(__file__).resolve().parents[2]
 BEGIN = "<!-- packages: begin (written by bench/run packages; text outside these two marks is kept) -->"
 END = "<!-- packages: end -->"
+GO_ROUND_TRIPS_GOAL = 2
+GO_RATIO_GOAL = 1.2
 
 
 def _to_row(name: str, rounds: list[list[float]]) -> tuple[str, ...]:
@@ -32,10 +34,14 @@ def main() -> int:
     subprocess.run([ROOT / "scripts/setup-tests.sh"], check=True)
     with servers.Field(options.lockgate.resolve()) as field:
         program: list[Path | str] = [ROOT / "target/packages/python/bin/python", "-I", ROOT / "bench/package_figures/time_locks.py"]
-        rounds = json.loads(subprocess.check_output([*program, str(field.start(servers.LOCKGATE).port)]))
+        port = field.start(servers.LOCKGATE).port
+        rounds = json.loads(subprocess.check_output([*program, str(port)]))
+        go = json.loads(subprocess.check_output([ROOT / "bench/package_figures/time_go_locks.sh", f"127.0.0.1:{port}"]))
     rows = [_to_row(name, times) for name, times in rounds.items()]
     figures = table("A free lock and its release, µs", ("", "redis-py's `Lock`", "the package", "ratio"), rows)
-    text = f"{header(machine.describe(ROOT))}\n\n{figures}"
+    go_columns = ("", "redsync", "the package", f"ratio (goal: at most {GO_RATIO_GOAL})", f"round trips (goal: {GO_ROUND_TRIPS_GOAL})")
+    go_figures = table("A free lock and its release in Go, µs", go_columns, [(*_to_row("go-redis", go["rounds"]), f"{go['round_trips']:.1f}")])
+    text = f"{header(machine.describe(ROOT))}\n\n{figures}\n\n{go_figures}"
     print(text)
     if options.docs:
         write_between_marks(ROOT / "docs/contributing/benchmarks/README.md", text, BEGIN, END)
