@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Lints the Python, JavaScript, TypeScript, Lua and PHP files that are not listed in scripts/lint/exempt.txt, and type-checks the TypeScript and
-# the Python that is no test or is in tests/peers or tests/dist. Then lints the Go and Java drivers.
+# the Python that is no test or is in tests/peers or tests/dist. Then lints the Go modules and the Java driver.
 # The linters are installed when a file first needs them.
 # shellcheck source=scripts/lib-drivers.sh
 source "$(dirname "$0")/lib-drivers.sh"
 
 TOOLS=${CARGO_TARGET_DIR:-target}/lint-tools
+STATICCHECK_VERSION=v0.8.2
 
 files=$(git ls-files --cached --others --exclude-standard | grep -vxFf scripts/lint/exempt.txt) ||
     die "could not list the files to lint; this needs a git checkout"
@@ -56,10 +57,16 @@ for file in "${php[@]}"; do
 done
 
 need_go
+staticcheck=$(realpath -m "$TOOLS/staticcheck-$STATICCHECK_VERSION")/staticcheck
+[ -x "$staticcheck" ] || GOBIN=$(dirname "$staticcheck") go install "honnef.co/go/tools/cmd/staticcheck@$STATICCHECK_VERSION"
 # The gofmt on the PATH can be older than the toolchain that go.mod selects.
-unformatted=$("$(go -C "$GO_DRIVER" env GOROOT)/bin/gofmt" -d "$GO_DRIVER" 2>&1) || die "gofmt: $unformatted"
-[ -z "$unformatted" ] || die "gofmt: $unformatted"
-go -C "$GO_DRIVER" vet ./...
+gofmt=$(go -C "$GO_DRIVER" env GOROOT)/bin/gofmt
+for module in clients/go tests/clients/go-package "$GO_DRIVER" bench/package_figures/go; do
+    unformatted=$("$gofmt" -d "$module" 2>&1) || die "gofmt: $unformatted"
+    [ -z "$unformatted" ] || die "gofmt: $unformatted"
+    go -C "$module" vet ./...
+done
+(cd clients/go && "$staticcheck" ./...)
 
 need_maven
 # pom.xml gives javac -Xlint:all -Werror. PMD uses the rules that come with its Maven plugin.
