@@ -418,11 +418,8 @@ impl Interests {
                     false => call.learn(script, &self.tokens, learning.numbers.as_deref(), (before, after), reply),
                 }
             }
-            let has_no_token =
-                |read: &KeyProbe| read.stored_mask == 0 && !matches!(read.kind, KeyKind::Unknown | KeyKind::Other);
-            if self.is_release && effect.before.as_ref().is_some_and(has_no_token) && has_no_token(after) {
-                let token = write.tokens.first().filter(|_| interest.scope.has_library_locks() && reply.is_some());
-                token.inspect(|token| targets.holds.report_missing_hold(key, (token, true), client));
+            if self.is_release && reply.is_some() && interest.scope.has_library_locks() {
+                self.report_if_token_was_missing(key, write, effect);
             }
             // Detection may just have made pollers of the key's waiters.
             let has_fair_state = interest.has_fair_state
@@ -444,6 +441,16 @@ impl Interests {
             if after.kind == KeyKind::Absent {
                 targets.queue_driver.on_key_deleted(key);
             }
+        }
+    }
+
+    /// A release that has not found its token may be an overrun.
+    fn report_if_token_was_missing(&self, key: &LockKey, write: &ObservedWrite, effect: &WriteEffect) {
+        let has_no_token =
+            |read: &KeyProbe| read.stored_mask == 0 && !matches!(read.kind, KeyKind::Unknown | KeyKind::Other);
+        let was_missing = [&effect.before, &effect.after].iter().all(|read| read.as_ref().is_some_and(has_no_token));
+        if let Some(token) = write.tokens.first().filter(|_| was_missing) {
+            self.targets.holds.report_missing_hold(key, (token, true), &self.client);
         }
     }
 

@@ -37,12 +37,7 @@ impl ReadPlanner<'_, '_> {
         let has_peers = targets.store.leases().may_peers_have_locks();
         let is_held_elsewhere =
             is_library_key && (has_peers || (!scope.is_declared() && targets.detection_table.is_adopting()));
-        let is_enforced =
-            || self.context.source.rule_for(name).is_some_and(|(_, effect)| effect == RuleEffect::Enforced);
-        let hold_evidence = is_library_key
-            .then(|| choose_evidence(self.context, name, scope, &own, &key_use))
-            .flatten()
-            .filter(|_| is_enforced());
+        let hold_evidence = is_library_key.then(|| self.enforced_evidence(name, scope, &own, &key_use)).flatten();
         let is_named = || is_library_key && self.context.source.rules().is_declared_by_name(name);
         // The lock that the command releases may have outlived its node.
         let may_release_orphan = || command.kind == WriteKind::Conditional && is_named();
@@ -99,6 +94,13 @@ impl ReadPlanner<'_, '_> {
             hold_evidence,
         };
         (is_recorded || after > KeyRead::Nothing).then(|| (key(), interest))
+    }
+
+    #[inline]
+    fn enforced_evidence(&self, name: &[u8], scope: KeyScope, own: &OwnHold, key_use: &KeyUse) -> Option<HoldEvidence> {
+        let is_enforced =
+            || self.context.source.rule_for(name).is_some_and(|(_, effect)| effect == RuleEffect::Enforced);
+        choose_evidence(self.context, name, scope, own, key_use).filter(|_| is_enforced())
     }
 
     /// Whether a command that may take or renew a lock can grant it.

@@ -482,6 +482,26 @@ impl Queries {
         ))
     }
 
+    fn history_query(state: &State, libraries: &Libraries, listing: &Arc<LockListing>) -> Arc<HistoryQuery> {
+        let collector = Arc::new(HistoryCollector {
+            clock: state.clock.clone(),
+            settings: state.settings.clone(),
+            membership: state.membership.clone(),
+            rpc: state.rpc.clone(),
+            holds: state.holds.clone(),
+            history: state.history.clone(),
+            detection_table: state.detection_table.clone(),
+            holders: libraries.holders.clone(),
+        });
+        Arc::new(HistoryQuery {
+            store: state.store.clone(),
+            audit: Arc::new(AuditReader::new(collector.clone(), state.events.clone(), state.tasks.clone())),
+            collector,
+            reader: libraries.reader.clone(),
+            listing: listing.clone(),
+        })
+    }
+
     pub fn new(state: &State, queues: &Queues, libraries: &Libraries) -> Self {
         let local_waiters = Self::local_waiters(state);
         let waiter_counts = Arc::new(WaiterCounts::new(local_waiters.clone(), state.rpc.clone()));
@@ -520,23 +540,7 @@ impl Queries {
             local_waiters.clone(),
             waiter_counts.clone(),
         ));
-        let collector = Arc::new(HistoryCollector {
-            clock: state.clock.clone(),
-            settings: state.settings.clone(),
-            membership: state.membership.clone(),
-            rpc: state.rpc.clone(),
-            holds: state.holds.clone(),
-            history: state.history.clone(),
-            detection_table: state.detection_table.clone(),
-            holders: libraries.holders.clone(),
-        });
-        let history_query = Arc::new(HistoryQuery {
-            store: state.store.clone(),
-            audit: Arc::new(AuditReader::new(collector.clone(), state.events.clone(), state.tasks.clone())),
-            collector,
-            reader: libraries.reader.clone(),
-            listing: listing.clone(),
-        });
+        let history_query = Self::history_query(state, libraries, &listing);
         let deadlock_history = Arc::new(DeadlockHistory::new(
             state.clock.clone(),
             state.rpc.clone(),
