@@ -18,7 +18,7 @@ pub trait WriteSource {
     /// The rule that applies to `key` for the session's user, unless it is disabled.
     fn rule_for(&self, key: &[u8]) -> Option<(&LockKeyRule, RuleEffect)>;
 
-    /// Whether the session has a lock call in flight on the key with this [`LockKey::hash_of`].
+    /// Whether the session has a lock call in flight on the key with this `LockKey::hash_of`.
     fn has_call_on(&self, key_hash: u64) -> bool;
 
     fn client(&self) -> Arc<EventClient>;
