@@ -1,6 +1,6 @@
 //! `failover.strict`: no `LOCK.*` lock is granted where a recovery may have missed one.
 //!
-//! A node acknowledges a `LOCK.*` lease only while it is a *grantor*: listed in the master's [`register`], known to the other grantors, and
+//! A node acknowledges a `LOCK.*` lease only while it is a *grantor*: listed in the master's register, known to the other grantors, and
 //! recently refreshed. So after a failover the nodes know whom they have to hear from. For each one that is missing, and wherever no node can
 //! know who has been there, a restart guard stops new grants until the leases that may be lost have ended.
 
