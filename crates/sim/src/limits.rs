@@ -21,7 +21,7 @@ limits! {
     NodeUnknown: "**A recovery does not know of a node.**",
     TwoMasters: "both sides grant the lock. Either holder can lose it when the nodes reach one master again.",
     NodeJustStarted: "**A node has just started**, and has neither met a peer nor been asked for a lock.",
-    HeirJustStarted: "Nor can a node that stops pass its leases to one that it has not met.",
+    HeirJustStarted: "A stopping node passes its leases only to nodes that it has heard from.",
     NoRule: "a command on a key that matches no rule",
     KeyTakenAround: "They can therefore take a key that another client holds, and lose it again to the restored lock",
     ReclaimOff: "or if `failover.reclaim` is `false`",
