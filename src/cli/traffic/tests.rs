@@ -201,9 +201,11 @@ fn many_kinds_of_lock_under_one_prefix_get_a_rule_each_beside_data() {
     let kinds = ["chat", "crm", "email", "fax", "mail", "post", "slack", "sms", "voice"];
     let locks = held_once(kinds.map(|kind| format!("app:{kind}::1::2")));
     assert_eq!(patterns(&locks), ["app:*::*::*"]);
-    for data in
-        ["b: SETEX app:seen::1 60 true", "b: SET app:seen::1 x1 NX\n b: SET app:seen::2 x1 NX", "b: GET app:config"]
-    {
+    for data in [
+        "b: SETEX app:seen::1::2 60 true",
+        "b: SET app:seen::1::2 x1 NX\n b: SET app:seen::2::2 x1 NX",
+        "b: GET app:config::a::b",
+    ] {
         assert_eq!(rules(&format!("{locks}{data}")), kinds.map(|kind| Some(format!("app:{kind}::*::*"))), "{data}");
     }
 }

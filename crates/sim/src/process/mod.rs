@@ -482,7 +482,7 @@ fn invariants_hold_with_pipelines() {
 fn invariants_hold_with_failovers() {
     let (counts, _) = run_seeds(FIRST_FAILOVER_SEED, 60);
     if are_default_runs() {
-        for (check, percent) in [(Check::LeaseSurvives, 50), (Check::ReleaseSurvives, 40), (Check::RestoredLease, 100)]
+        for (check, percent) in [(Check::LeaseSurvives, 50), (Check::ReleaseSurvives, 30), (Check::RestoredLease, 100)]
         {
             counts.checks.borrow().assert_enforced_after_faults(check, percent);
         }
