@@ -293,6 +293,7 @@ const ONE_CALL_PER_COMMAND: [&str; 33] = [
     "LOCK.SLOWLOG LEN",
     "LOCK.STATS",
     "LOCK.GRAPH",
+    "LOCK.PROFILE",
     "LOCK.DEADLOCKS COUNT 1",
     "LOCK.NODES",
     "LOCK.HEALTH",

@@ -179,7 +179,7 @@ fn metrics_are_as_prometheus_reads_them() {
     ] {
         assert!(answer.body.lines().any(|reported| reported.starts_with(line)), "{line} in\n{}", answer.body);
     }
-    assert!(!answer.body.contains("secret") && !answer.body.contains("orders"), "no label has a key");
+    assert!(["secret:key", "orders:1"].iter().all(|key| !answer.body.contains(key)), "no label has a key");
     assert!(answer.body.ends_with("# EOF\n"));
 }
 

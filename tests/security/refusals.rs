@@ -36,6 +36,7 @@ const KEY_COMMANDS: [&str; 18] = [
 const STATUS_COMMANDS: [&str; 4] = ["LOCK.STATS", "LOCK.HEALTH", "LOCK.NODES", "LOCK.FREEZES"];
 const ADMIN_COMMANDS: [&str; 12] = [
     "LOCK.GRAPH",
+    "LOCK.PROFILE",
     "LOCK.DEADLOCKS",
     "LOCK.SLOWLOG GET",
     "LOCK.SLOWLOG LEN",

@@ -19,6 +19,7 @@ use direct::{DirectHolds, DirectLocks};
 use listing::{LockPrinter, OutputFormat};
 use lockgate_config::url::Upstream;
 use lockgate_config::{Config, ConfigSources};
+use lockgate_upstream::embedded;
 use node::NodeLocks;
 
 pub(super) fn run_locks_command(sources: &ConfigSources, connect: &ConnectArgs, command: &LocksCommand) -> CliResult {
@@ -42,7 +43,9 @@ pub(super) fn run_locks_command(sources: &ConfigSources, connect: &ConnectArgs, 
 
 /// Whether the upstream is the embedded server, and that does not run. One that was killed leaves its socket behind.
 fn lacks_embedded_server(config: &Config) -> bool {
+    let is_folder_readable = || embedded::running_server_socket(config.data_dir.as_deref()).is_ok();
     config.upstream == Upstream::Embedded
+        && is_folder_readable()
         && !resolve_master(config, None).is_ok_and(|server| server.connect_without_handshake(REPLY_TIMEOUT).is_ok())
 }
 

@@ -60,7 +60,7 @@ fn assert_guard_after_double_failure(topology: Topology, failure: Failure) {
     let mut waiter =
         deployment.enqueue(1, "restored", "cem", &format!("LOCK.ACQUIRE {} cem WAIT 60000", key("restored")));
     survivor.release("restored", "bob");
-    waiter.assert_no_pending_reply();
+    waiter.assert_waiting();
     end_guard(&deployment);
     assert!(waiter.reply().int() > fence);
 }

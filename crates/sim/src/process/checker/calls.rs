@@ -3,10 +3,11 @@
 use super::excuses::MAX_TRIPS;
 use super::holds::{Hold, HoldId};
 use super::{
-    AcquireRequest, Attention, Call, Checker, ClientId, EndedCall, Key, PROPAGATION_US, RECOVERY_US, ReleaseIntent,
-    RunId, format_keys,
+    AcquireRequest, Attention, Call, Checker, ClientId, EndedCall, Key, POSITION_RETENTION_US, PROPAGATION_US,
+    RECOVERY_US, ReleaseIntent, RunId, format_keys,
 };
 
+const POSITION_AFTER_TIMEOUT_US: u64 = 1_000_000;
 /// A deadlock victim must have been in a cycle within this time.
 const VICTIM_CYCLE_WINDOW_US: u64 = 1_000_000;
 
@@ -93,7 +94,7 @@ impl Checker {
         has_sibling
     }
 
-    /// The earliest queue position that this call may inherit from another call of the same owner: one whose client disconnected, or one
+    /// The earliest queue position that this call may inherit from another call of the same owner: one that has timed out, one whose client disconnected, or one
     /// that is still waiting and gets nil when this call supersedes it. If clients share an owner, refused calls count too, because the
     /// call that superseded them may have ended and left its position reserved.
     fn inherited_arrival_us(&self, request: &AcquireRequest) -> Option<u64> {
@@ -102,8 +103,10 @@ impl Checker {
         }
         let is_shared = |keys: &[Key]| keys.iter().any(|key| request.has_key(key));
         let is_shared_owner = self.plan.shared_owner_count > 0;
-        let is_kept =
-            |ended: &&EndedCall| (ended.keeps_position || is_shared_owner) && ended.may_be_reserved_at(self.now_us);
+        let is_kept = |ended: &&EndedCall| {
+            let is_reserved = (ended.keeps_position || is_shared_owner) && ended.may_be_reserved_at(self.now_us);
+            is_reserved || self.now_us < ended.kept_after_nil_until_us
+        };
         let ended = self.ended_calls.iter().filter(|((keys, owner), _)| *owner == request.owner && is_shared(keys));
         let kept = ended.flat_map(|(_, all)| all).filter(is_kept).map(|ended| ended.arrival_us);
         let is_same_owner = |call: &&Call| {
@@ -316,6 +319,13 @@ impl Checker {
             arrival_us: *arrival_us,
             level: request.level,
             keeps_position,
+            kept_after_nil_until_us: match request.wait_us {
+                _ if request.value.is_some() => 0,
+                // A call that does not wait renews the position that it has inherited.
+                0 if *arrival_us < call.sent_us => self.now_us + POSITION_RETENTION_US,
+                0 => 0,
+                _ => self.now_us + POSITION_AFTER_TIMEOUT_US,
+            },
             noticed_us: if keeps_position && self.is_fault_active { u64::MAX } else { self.now_us },
             may_arrive_until_us: if may_arrive { call.sent_us + self.command_time_max_us() } else { 0 },
         };

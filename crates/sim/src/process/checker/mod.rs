@@ -127,6 +127,8 @@ struct EndedCall {
     level: u8,
     /// The queue position stays reserved, usually because the client disconnected.
     keeps_position: bool,
+    /// Until when the owner keeps the position after a nil, or 0.
+    kept_after_nil_until_us: u64,
     /// When its node has noticed the end at the latest, and begun to count the reservation. `u64::MAX` until a fault is over.
     noticed_us: u64,
     /// Until when the call may still reach its queue, or 0. One without `WAIT` runs even if its client has left, as any command on Redis does.
