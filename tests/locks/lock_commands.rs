@@ -266,7 +266,7 @@ fn help_names_every_lock_command() {
 // ---- Rules for all lock commands
 
 /// One valid call of each lock command.
-const ONE_CALL_PER_COMMAND: [&str; 33] = [
+const ONE_CALL_PER_COMMAND: [&str; 34] = [
     "LOCK.ACQUIRE k ann",
     "LOCK.PRIORITY k ann high",
     "LOCK.RELEASE k ann",

@@ -36,7 +36,6 @@ const KEY_COMMANDS: [&str; 18] = [
 const STATUS_COMMANDS: [&str; 4] = ["LOCK.STATS", "LOCK.HEALTH", "LOCK.NODES", "LOCK.FREEZES"];
 const ADMIN_COMMANDS: [&str; 12] = [
     "LOCK.GRAPH",
-    "LOCK.PROFILE",
     "LOCK.DEADLOCKS",
     "LOCK.SLOWLOG GET",
     "LOCK.SLOWLOG LEN",
@@ -50,7 +49,7 @@ const ADMIN_COMMANDS: [&str; 12] = [
     "LOCK.FORCE pay:1",
 ];
 /// These may answer, without anything about other users' locks.
-const OPEN_COMMANDS: [&str; 3] = ["LOCK.HELP", "LOCK.POLL", "LOCK.LIST 0 COUNT 1000"];
+const OPEN_COMMANDS: [&str; 4] = ["LOCK.PROFILE", "LOCK.HELP", "LOCK.POLL", "LOCK.LIST 0 COUNT 1000"];
 
 fn login(node: &Lockgate, user: &str) -> Wire {
     let mut wire = node.wire();
