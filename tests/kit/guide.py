@@ -221,8 +221,8 @@ def check_backup_with_sentinels_that_have_only_a_password(deployment):
 def prepare_incidents(deployment):
     """The lock, the overlap and the log entry that the runbooks' examples name."""
     for owner in ("late", "next"):
-        ask(NODES[0], 7379, "LOCK.ACQUIRE", "orders:2", owner, "TTL", 200, "WAIT", 10000)
-    ask(NODES[0], 7379, "LOCK.RELEASE", "orders:2", "late")
+        ask(NODES[0], 7379, "LOCK.ACQUIRE", "lock:orders:2", owner, "TTL", 200, "WAIT", 10000)
+    ask(NODES[0], 7379, "LOCK.RELEASE", "lock:orders:2", "late")
     ask(NODES[0], 7379, "LOCK.ACQUIRE", "lock:orders:1", "ann", "TTL", 600000)
     deployment.attempt(f"redis-cli -h {NODES[0]} -p 7379 --user app PING", REDISCLI_AUTH="wrong")
 
