@@ -71,8 +71,13 @@ if value then
     Queue.register(lock, best, own)
     return {'held', value, redis.call('PTTL', lock.key), Queue.call_of(best)}
   end
-  -- A claim that may not be confirmed is taken back.
-  if action == 'confirm' and require('lib.grant').is_allowed(nil, nil, lock.is_frozen) then
+  if action == 'confirm' then
+    -- The claim is left to expire. If it were taken back, a node for which the lock is not frozen would make it again at once.
+    local Grant = require('lib.grant')
+    if not Grant.is_allowed(nil, nil, lock.is_frozen) then
+      Queue.register(lock, best, own)
+      return {'held', Grant.FROZEN_VALUE, Grant.FROZEN_LEASE_MS, Queue.call_of(best)}
+    end
     if Queue.call_of(best) == confirmed_call then best = second end
     return confirm(best, own)
   end

@@ -30,6 +30,7 @@ const KNOWN_FAILURES: &[(Option<UpstreamKind>, &str)] = &[
     (Some(Quorum), "acquire::the_holder_that_asks_again_gets_the_same_fence_and_a_fresh_lease"),
     // These are new since the release.
     (None, "transfer::a_force_with_an_owner_ends_only_that_hold"),
+    (None, "nodes::help_has_every_command_of_the_reference"),
     (None, "acquire::withttl_reports_the_lease_that_was_granted"),
     (None, "acquire::withttl_reports_what_is_left_of_max_hold"),
     (None, "queue::an_owner_that_asks_again_after_its_timeout_keeps_its_position"),

@@ -128,6 +128,7 @@ impl WatchLinkDriver {
         if connection.is_upstream_busy {
             return Err(WatchLinkEnd::Busy);
         }
+        let check_at = self.users.probes.send_requested_check(&mut connection.link, self.clock.now());
         let delayed_until = self.queue_delayed_requests();
         let now = self.send_pending(connection);
         let next_heartbeat =
@@ -139,7 +140,7 @@ impl WatchLinkDriver {
         // Ignore a peer's timeout if a probe has been sent since then. The probe's reply decides whether the peer is dead.
         let peer_timeout_at = self.membership.roster().next_peer_timeout();
         let peer_timeout_at = peer_timeout_at.filter(|at| self.users.probes.role_checked_at() < *at);
-        let due_times = [peer_timeout_at, delayed_until, self.users.node_messages.introductions_due_at()];
+        let due_times = [peer_timeout_at, check_at, delayed_until, self.users.node_messages.introductions_due_at()];
         let wake_at = due_times.into_iter().flatten().fold(next_heartbeat, MonotonicTime::min);
         tokio::select! {
             biased;
@@ -160,7 +161,7 @@ impl WatchLinkDriver {
                 Wakeup::WorkPending => {}
                 Wakeup::ProbesRequested => self.users.capability_probes.repeat(&mut connection.link),
                 Wakeup::StatusChanged => self.membership.request_heartbeat(),
-                Wakeup::ReadOnlyErrorSeen => self.users.probes.check_role_and_clock(&mut connection.link),
+                Wakeup::ReadOnlyErrorSeen => self.users.probes.request_role_and_clock(),
             },
             () = self.users.key_polling.queue_reads( &self.queue_driver.watched_keys) => {}
             () = self.users.event_publisher.wait_for_events(now) => {}

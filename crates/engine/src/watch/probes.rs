@@ -22,6 +22,8 @@ use crate::peers::{Membership, parse_number};
 /// Waiters on different nodes are ordered by the upstream's clock, so a reading with a longer round trip is repeated a few times.
 const CLOCK_ROUND_TRIP_MAX_US: u64 = 1000;
 const CLOCK_REPEATS_MAX: u32 = 16;
+/// The reply to a check can cause the next request for one, for as long as the workers' links lead to another server.
+const REQUESTED_CHECK_INTERVAL_MS: u64 = 5;
 
 /// What is known about the connected server.
 #[derive(Default)]
@@ -29,6 +31,8 @@ struct ProbedServer {
     run_id: Option<Rc<[u8]>>,
     role_checked_at: MonotonicTime,
     is_clock_requested: bool,
+    is_check_requested: bool,
+    next_requested_check_at: MonotonicTime,
     clock_repeats: u32,
     /// The server is a master, or denies `INFO`. While this is `false`, every heartbeat checks the server's role.
     is_verified_master: bool,
@@ -83,10 +87,20 @@ impl ServerProbes {
         link.send(&[b"INFO", b"replication"], WatchReply::Replication(self.server.role_checked_at));
     }
 
-    /// Sends `INFO replication`, followed by `TIME` even if the server's replication ID is already known.
-    pub fn check_role_and_clock(&mut self, link: &mut NodeWatchLink) {
-        self.server.is_clock_requested = false;
-        self.check_master_role(link);
+    /// Asks for `INFO replication`, followed by `TIME` even if the server's replication ID is already known.
+    pub fn request_role_and_clock(&mut self) {
+        self.server.is_check_requested = true;
+    }
+
+    /// Sends the requested check if it is due. Otherwise returns when it will be.
+    pub fn send_requested_check(&mut self, link: &mut NodeWatchLink, now: MonotonicTime) -> Option<MonotonicTime> {
+        if self.server.is_check_requested && self.server.next_requested_check_at <= now {
+            self.server.next_requested_check_at = now.plus_ms(REQUESTED_CHECK_INTERVAL_MS);
+            self.server.is_check_requested = false;
+            self.server.is_clock_requested = false;
+            self.check_master_role(link);
+        }
+        self.server.is_check_requested.then_some(self.server.next_requested_check_at)
     }
 
     pub fn role_checked_at(&self) -> MonotonicTime {
