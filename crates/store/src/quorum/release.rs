@@ -63,7 +63,8 @@ impl QuorumKey<'_> {
             let forced_value = value.filter(|_| owner.is_none()).cloned();
             let own = value.filter(|value| !mode_of(value).is_exclusive()).cloned();
             let ended_shared = forced_holds.into_iter().map(|hold| hold.value).chain(own).collect();
-            ReleaseScriptReply { forced_value, ended_shared, ..ReleaseScriptReply::new(HolderOutcome::Applied, at_ms) }
+            let applied = ReleaseScriptReply::new(HolderOutcome::Applied, at_ms);
+            ReleaseScriptReply { forced_value, ended_shared, ended_fence: highest_ended_fence(votes), ..applied }
         } else if other_holds > 0 && votes.could_reach_majority(other_holds) {
             return Ok(ReleaseScriptReply::new(HolderOutcome::HeldByAnother, None));
         } else {
@@ -87,6 +88,13 @@ impl QuorumKey<'_> {
             self.quorum.shared.placement_history.record_replicated(&self.key_guard.key, sha1_hex(token).as_bytes());
         }
     }
+}
+
+/// A minority of the masters may have missed that the grant's fence was raised. 0 if the hold had no fence.
+fn highest_ended_fence(votes: &Votes) -> Fence {
+    let ended = votes.iter().filter(|vote| vote.hold_state == HoldState::Matched);
+    let fences = ended.filter_map(|vote| Some(LockValue::parse(&vote.previous_hold.as_ref()?.value)?.fence.0));
+    Fence(fences.max().unwrap_or(0))
 }
 
 /// Returns the fence of a lock that the masters refused to release, so that the release can be retried with that fence. Masters refuse a
