@@ -48,6 +48,8 @@ fn assert_guard_after_double_failure(topology: Topology, failure: Failure) {
     let fence = doomed.acquire("lost", "ann");
     deployment.nodes[0].kill();
     deployment.upstream.fail(failure);
+    // On a busy machine the Sentinels may fail over again until then, which would begin another guard.
+    deployment.upstream.repair();
 
     let refusal = ask_until_decided(&mut survivor, "never used").unwrap_err();
     assert!(refusal.starts_with("UNAVAILABLE"), "{refusal}");
