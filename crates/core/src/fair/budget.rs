@@ -4,8 +4,31 @@ use crate::domain::MonotonicTime;
 
 /// The most that a key can have saved, and so the longest that it is kept free at a time.
 pub const BUDGET_MAX_US: u64 = 1_000_000;
-/// Order that is not strict may spend only this share of the credit, so that short holds keep more than half of their rate.
-const LENIENT_PERCENT: u64 = 70;
+/// The least and the most of the credit that lenient order may spend.
+const LENIENT_PERCENT_MIN: u64 = 8;
+const LENIENT_PERCENT_MAX: u64 = 70;
+/// The share rises from the least to the most while the first poller's wait goes from the one time to the other.
+const LENIENT_WAIT_MS: (u64, u64) = (1500, 4000);
+
+/// How much a lock may spend on keeping its order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Allowance {
+    /// All credit and the reserve.
+    Strict,
+    /// This percentage of the credit.
+    Lenient(u64),
+}
+
+impl Allowance {
+    /// For short holds, which should keep most of their rate. A lock is kept only for a poller that is back within the allowance, so a
+    /// small one is spent at the end of a sleep, where a hand-over is cheap. That can miss a poller with random sleeps many times, so
+    /// the allowance grows with its wait.
+    pub fn lenient(waited_ms: u64) -> Allowance {
+        let (from_ms, to_ms) = LENIENT_WAIT_MS;
+        let rise = (LENIENT_PERCENT_MAX - LENIENT_PERCENT_MIN) * (waited_ms.clamp(from_ms, to_ms) - from_ms);
+        Allowance::Lenient(LENIENT_PERCENT_MIN + rise / (to_ms - from_ms))
+    }
+}
 
 #[derive(Debug, Clone, Copy)]
 pub struct Budget {
@@ -15,8 +38,8 @@ pub struct Budget {
     pub held_since: MonotonicTime,
     seen_held_at: MonotonicTime,
     is_free: bool,
-    /// Set if the lock has been kept since `seen_held_at`, and whether that was for strict order.
-    is_kept_strictly: Option<bool>,
+    /// Set if the lock has been kept since `seen_held_at`, with the allowance that pays for it.
+    kept_with: Option<Allowance>,
 }
 
 impl Budget {
@@ -27,7 +50,7 @@ impl Budget {
             held_since,
             seen_held_at: held_since,
             is_free: false,
-            is_kept_strictly: None,
+            kept_with: None,
         }
     }
 
@@ -45,13 +68,16 @@ impl Budget {
         self.seen_held_at.micros_since(self.held_since)
     }
 
-    pub fn available_us(&self, is_strict: bool) -> u64 {
-        if is_strict { self.credit_us + self.reserve_us } else { self.credit_us * LENIENT_PERCENT / 100 }
+    pub fn available_us(&self, allowance: Allowance) -> u64 {
+        match allowance {
+            Allowance::Strict => self.credit_us + self.reserve_us,
+            Allowance::Lenient(percent) => self.credit_us * percent / 100,
+        }
     }
 
     /// Until when the lock may be kept free.
-    pub fn ends_at(&self, is_strict: bool) -> MonotonicTime {
-        MonotonicTime(self.seen_held_at.0 + self.available_us(is_strict))
+    pub fn ends_at(&self, allowance: Allowance) -> MonotonicTime {
+        MonotonicTime(self.seen_held_at.0 + self.available_us(allowance))
     }
 
     pub fn on_held(&mut self, now: MonotonicTime) {
@@ -61,7 +87,7 @@ impl Budget {
         self.credit_us = (self.credit_us + now.micros_since(self.seen_held_at)).min(BUDGET_MAX_US);
         self.reserve_us = self.reserve_us.min(BUDGET_MAX_US - self.credit_us);
         self.seen_held_at = self.seen_held_at.max(now);
-        self.is_kept_strictly = None;
+        self.kept_with = None;
     }
 
     pub fn on_free(&mut self, now: MonotonicTime) {
@@ -72,16 +98,16 @@ impl Budget {
     }
 
     /// Records that the lock is kept for a poller.
-    pub fn on_kept(&mut self, is_strict: bool) {
-        self.is_kept_strictly = Some(is_strict);
+    pub fn on_kept(&mut self, allowance: Allowance) {
+        self.kept_with = Some(allowance);
     }
 
     pub fn on_grant(&mut self, now: MonotonicTime) {
         let free_us = now.micros_since(self.seen_held_at);
-        let spent_us = match self.is_kept_strictly {
+        let spent_us = match self.kept_with {
             None => 0,
-            Some(true) => free_us,
-            Some(false) => (free_us * 100 / LENIENT_PERCENT).min(self.credit_us),
+            Some(Allowance::Strict) => free_us,
+            Some(Allowance::Lenient(percent)) => (free_us * 100 / percent).min(self.credit_us),
         };
         *self = Budget {
             credit_us: self.credit_us.saturating_sub(spent_us),

@@ -7,8 +7,9 @@ const REGULAR_SLEEPS_MIN: u32 = 3;
 const TIMER_JITTER_US: u64 = 5000;
 /// The mean is that of about this many sleeps.
 const MEAN_SLEEPS: u64 = 8;
-/// A hold is long if it lasts this share of the mean sleep.
+/// A hold is long if it lasts this share of the mean sleep, and at least this time.
 const LONG_HOLD_PERCENT: u64 = 75;
+const LONG_HOLD_MIN_US: u64 = 30_000;
 /// The shortest sleeps of a burst are seen first, so a hold below this is not compared with fewer than [`MEAN_SLEEPS`].
 const EARLY_LONG_HOLD_MIN_US: u64 = 50_000;
 /// Pollers back off if their sleeps from the third on are this many times as long as their first.
@@ -106,8 +107,8 @@ impl UsualSleep {
 
     pub fn is_long_hold(&self, hold_us: u64) -> bool {
         let RunningMean { us: mean_us, count } = self.all_sleeps;
-        let is_comparable = count >= MEAN_SLEEPS || (count > 0 && hold_us >= EARLY_LONG_HOLD_MIN_US);
-        is_comparable && 100 * hold_us >= LONG_HOLD_PERCENT * mean_us
+        let hold_min_us = if count < MEAN_SLEEPS { EARLY_LONG_HOLD_MIN_US } else { LONG_HOLD_MIN_US };
+        count > 0 && hold_us >= hold_min_us && 100 * hold_us >= LONG_HOLD_PERCENT * mean_us
     }
 
     /// Whether the pollers sleep longer the longer they have waited, and have come to sleep for longer than `hold_us`. Without that, a

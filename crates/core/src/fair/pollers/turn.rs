@@ -9,7 +9,7 @@
 
 use super::PollerQueue;
 use crate::domain::MonotonicTime;
-use crate::fair::budget::BUDGET_MAX_US;
+use crate::fair::budget::{Allowance, BUDGET_MAX_US};
 use crate::fair::poller::{AwaitedPoller, ContenderId, Due};
 use crate::fair::refusals::FirstAttempt;
 
@@ -89,7 +89,7 @@ impl<C> PollerQueue<C> {
     /// Records that Lockgate has refused `contender` for an earlier poller.
     pub fn on_refused_for_order(&mut self, contender: &Contender, now: MonotonicTime) {
         if let Some(ahead) = self.first_due(Some(contender), now) {
-            self.budget.on_kept(self.is_strict(&ahead));
+            self.budget.on_kept(self.allowance_for(&ahead));
             self.needs_wake_up |= self.is_free() && is_woken_instead(contender, &ahead);
         }
     }
@@ -97,7 +97,7 @@ impl<C> PollerQueue<C> {
     /// Charges the time until a grant to the budget if a poller was due, because any node may have kept the lock for it.
     pub(super) fn charge_free_time(&mut self) {
         if let Some(first) = self.first_due(None, self.budget.free_since()).filter(|_| self.is_free()) {
-            self.budget.on_kept(self.is_strict(&first));
+            self.budget.on_kept(self.allowance_for(&first));
         }
     }
 
@@ -111,13 +111,13 @@ impl<C> PollerQueue<C> {
     /// is paid for by a whole sleep.
     pub fn reservation_ms(&self, token_hash: u64) -> Option<u64> {
         let prediction = self.get(token_hash)?.rhythm.predict(self.usual_sleep)?;
-        (prediction.latest_us <= self.budget.available_us(true))
+        (prediction.latest_us <= self.budget.available_us(Allowance::Strict))
             .then_some(prediction.overdue_us.min(BUDGET_MAX_US) / 1000)
     }
 
     /// Records that the lock is reserved as [`Self::reservation_ms`] allows.
     pub fn on_reserved(&mut self) {
-        self.budget.on_kept(true);
+        self.budget.on_kept(Allowance::Strict);
     }
 
     /// The first poller before `contender` that can be back within the largest budget.
@@ -164,12 +164,17 @@ impl<C> PollerQueue<C> {
 
     /// Until when the lock is kept for `poller`. `None` if the budget would end before it is back, and so is better saved.
     pub(super) fn kept_until(&self, poller: &AwaitedPoller) -> Option<MonotonicTime> {
-        let budget_end = self.budget.ends_at(self.is_strict(poller));
+        let budget_end = self.budget.ends_at(self.allowance_for(poller));
         match poller.due {
             Due::Delayed { .. } => self.overdue_at(poller),
             Due::Sleeping { latest_at, overdue_at } => (latest_at <= budget_end).then(|| overdue_at.min(budget_end)),
             Due::OnMessage => Some(self.overdue_at(poller).map_or(budget_end, |at| at.min(budget_end))),
         }
+    }
+
+    fn allowance_for(&self, poller: &AwaitedPoller) -> Allowance {
+        let waited_ms = self.budget.free_since().micros_since(poller.arrived_at) / 1000;
+        if self.is_strict(poller) { Allowance::Strict } else { Allowance::lenient(waited_ms) }
     }
 
     fn is_strict(&self, poller: &AwaitedPoller) -> bool {
@@ -187,7 +192,7 @@ impl<C> PollerQueue<C> {
             self.long_hold_until = Some(now);
         } else if let Some(until) = self.long_hold_until.filter(|_| self.is_free()) {
             let waiting = self.pollers.iter().filter(|poller| poller.first_attempt.at <= until).count() as u64;
-            if waiting * (sleep_us / 2).saturating_sub(hold_us) > self.budget.available_us(true) {
+            if waiting * (sleep_us / 2).saturating_sub(hold_us) > self.budget.available_us(Allowance::Strict) {
                 self.long_hold_until = None;
             }
         }

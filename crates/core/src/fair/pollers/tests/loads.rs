@@ -25,6 +25,7 @@ struct Run {
     grants: Vec<u64>,
     gave_up: usize,
     passes: usize,
+    longest_wait_ms: u64,
     /// The intervals in which the lock was held (`true`), or was free and refused somebody.
     intervals: Vec<(u64, u64, bool)>,
 }
@@ -56,6 +57,7 @@ fn run(load: Load, style: WaitStyle, seed: u64) -> Run {
     // The time, whether it is an attempt, the attempts of its client so far, and the client.
     let mut events: BinaryHeap<_> = (0..load.clients).map(|client| Reverse((1, true, 0, client))).collect();
     let (mut free_since, mut kept_until, mut calls) = (0, 0, vec![0; load.clients]);
+    let mut asked_at = vec![1; load.clients];
     while let Some(Reverse((ms, is_attempt, attempts, client))) = events.pop() {
         let ask_again = |events: &mut BinaryHeap<_>, calls: &mut Vec<u64>| {
             calls[client] += 1;
@@ -65,9 +67,11 @@ fn run(load: Load, style: WaitStyle, seed: u64) -> Run {
             lock.release(ms);
             lock.queue.expire(at(ms));
             free_since = ms;
+            asked_at[client] = ms;
             ask_again(&mut events, &mut calls);
         } else if lock.attempt(&format!("{client} {}", calls[client]), ms) {
             run.grants[client] += 1;
+            run.longest_wait_ms = run.longest_wait_ms.max(ms - asked_at[client]);
             run.intervals.extend([(free_since, kept_until.max(free_since), false), (ms, ms + load.hold_ms, true)]);
             events.push(Reverse((ms + load.hold_ms, false, 0, client)));
         } else {
@@ -112,12 +116,18 @@ fn of_a_crowd_with_short_holds_no_more_give_up_than_without_order() {
 }
 
 #[test]
-fn short_holds_in_a_loop_keep_half_of_their_rate_and_starve_nobody() {
+fn short_holds_in_a_loop_keep_most_of_their_rate_and_starve_nobody() {
     compare(Load { loop_until_ms: 60_000, ..LOAD }, 10, |redis, ordered| {
         assert!(redis.gave_up > 0 && ordered.gave_up == 0 && ordered.passes > 0);
-        assert!(2 * ordered.total() >= redis.total(), "{} of {}", ordered.total(), redis.total());
-        assert!(ordered.jain_index() > 0.95, "{:?}", ordered.grants);
     });
+    for sleep_ms in [(10, 12), (100, 102), (250, 252), (1, 200), (50, 250), (100, 300)] {
+        compare(Load { loop_until_ms: 60_000, attempts_max: u32::MAX, sleep_ms, ..LOAD }, 10, |redis, ordered| {
+            let (grants, longest_wait_ms) = (ordered.total(), ordered.longest_wait_ms);
+            assert!(100 * grants >= 80 * redis.total(), "{sleep_ms:?}: {grants} of {}", redis.total());
+            assert!(longest_wait_ms < 3500, "{sleep_ms:?}: {longest_wait_ms} ms");
+            assert!(ordered.jain_index() > 0.9, "{sleep_ms:?}: {:?}", ordered.grants);
+        });
+    }
 }
 
 #[test]
