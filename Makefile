@@ -149,6 +149,7 @@ bench: bench-tools ## Measure side by side with direct Redis, other proxies and 
 	@bench/run fair --docs
 	@bench/run backoff --docs
 	@bench/run packages --docs
+	@bench/run distant --docs
 	@bench/run data --docs
 	@bench/run topologies --docs
 	@bench/run tls --docs

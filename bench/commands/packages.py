@@ -36,7 +36,7 @@ def main() -> int:
         program: list[Path | str] = [ROOT / "target/packages/python/bin/python", "-I", ROOT / "bench/package_figures/time_locks.py"]
         port = field.start(servers.LOCKGATE).port
         rounds = json.loads(subprocess.check_output([*program, str(port)]))
-        go = json.loads(subprocess.check_output([ROOT / "bench/package_figures/time_go_locks.sh", f"127.0.0.1:{port}"]))
+        go = json.loads(subprocess.check_output([ROOT / "bench/package_figures/run_go.sh", ".", f"127.0.0.1:{port}"]))
     rows = [_to_row(name, times) for name, times in rounds.items()]
     figures = table("A free lock and its release, µs", ("", "redis-py's `Lock`", "the package", "ratio"), rows)
     go_columns = ("", "redsync", "the package", f"ratio (goal: at most {GO_RATIO_GOAL})", f"round trips (goal: {GO_ROUND_TRIPS_GOAL})")

@@ -83,6 +83,19 @@ fn untracked_attempts_and_releases_take_one_round_trip() {
 }
 
 #[test]
+fn attempts_on_one_key_take_one_round_trip_and_the_first_wins() {
+    let mut setup = Setup::start("OPTIN");
+    let attempt = |task: usize| command(&["SET", "lock:one", &format!("{TOKEN}{task}"), "NX", "PX", "600000"]);
+    let attempts: Vec<_> = (0..LOCKS).map(attempt).chain([set_nx("last")]).collect();
+    setup.relay.set(Direction::FromTarget, Flow::Buffer);
+    setup.client.send(&attempts.concat());
+    setup.await_lock_count(2);
+    setup.relay.heal();
+    assert_eq!(setup.replies(LOCKS + 1), [vec![ok()], vec![Reply::Nil; LOCKS - 1], vec![ok()]].concat());
+    assert_eq!(setup.server.side_wire().run("GET lock:one").text(), format!("{TOKEN}0"));
+}
+
+#[test]
 fn lock_calls_take_one_round_trip_with_noloop_and_in_relay_mode() {
     let relay = format!("links.shared = 0\n{CONFIG}");
     for (config, first_command) in [(CONFIG, "CLIENT TRACKING ON NOLOOP"), (&relay, "SELECT 0")] {

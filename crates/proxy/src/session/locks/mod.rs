@@ -5,6 +5,7 @@
 mod batch;
 mod blocking;
 mod callers;
+mod calls_in_flight;
 mod command;
 mod filter;
 mod noloop;
@@ -163,7 +164,7 @@ impl LockClient {
             pipelined.async_calls.get_or_init(|| client.start_async_calls().clone());
         }
         let key_hash = key.cached_hash();
-        if !pipelined.check_capacity(key_hash) || !pipelined.check_turn(wait_mode) {
+        if !pipelined.check_capacity(key_hash, set_nx.is_some()) || !pipelined.check_turn(wait_mode) {
             return PipelineOutcome::Blocked;
         }
         let Some(link) = links.pick_lock_link(&client.output) else { return PipelineOutcome::RunSerially(None) };
@@ -206,7 +207,7 @@ impl LockClient {
         client.info().count_commands(ExecutionPath::Serial, 1);
         let is_followed = pipelined.expects_later_command(slot);
         let is_closed = open.batch.is_closed();
-        open.reply_targets.push(pipelined.begin_call(callers, (key_hash, slot), wait_mode, &open.pipeline_position));
+        open.reply_targets.push(pipelined.begin_call(callers, (key_hash, slot), set_nx.is_some(), wait_mode, &open.pipeline_position));
         open.defer_or_send(link, pipelined, is_followed);
         if is_closed {
             // A call without a script has been answered by now, or continues as a future that needs the session's waker.

@@ -2,9 +2,8 @@
 //! session's current link. Its reply gets a slot in the client's output. The pipeline keeps flowing, and effects happen in the same
 //! order as on a direct connection.
 //!
-//! The pipeline stalls when order cannot be kept: behind a [blocking call](super::blocking), for a call that cannot be sent immediately, and a second call on a
-//! key that has one in flight, which the lock engine would treat as the owner's newer call. It can also stall behind a script that may have to
-//! be resent ([`ScriptOrder`]).
+//! The pipeline stalls when order cannot be kept: behind a [blocking call](super::blocking), for a call that cannot be sent immediately, and for most calls on a
+//! key that has one in flight ([`CallsInFlight`]). It can also stall behind a script that may have to be resent ([`ScriptOrder`]).
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::Pin;
@@ -17,19 +16,17 @@ use futures_util::stream::{FuturesUnordered, Stream};
 
 use super::blocking::{BlockingCalls, WaitingCall};
 use super::callers::LockCallers;
+use super::calls_in_flight::CallsInFlight;
 use super::requester::SessionRequester;
 use super::script_order::{CallSlot, ScriptOrder};
 use super::set_nx_holds::SetNxHold;
 use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
-use lockgate_core::domain::{KeyHashSet, LockKey};
+use lockgate_core::domain::LockKey;
 use lockgate_engine::{AsyncCalls, KeepaliveLocks, LockAnswer, PendingCall, RequestContext};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::scripts::PipelinePosition;
 use lockgate_upstream::link::{Link, ReplySink};
-
-/// Maximum pipelined calls in flight per session. Each can use several KB.
-const PIPELINED_CALLS_MAX: usize = 256;
 
 type LockCallFuture = Join<Ready<LockReplyTarget>, LocalBoxFuture<'static, LockAnswer>>;
 
@@ -61,8 +58,7 @@ pub struct PipelinedLockCalls {
     pub async_calls: OnceCell<Rc<AsyncCalls>>,
     /// The lock calls that their batch did not answer. The others are stored in their batch.
     pending_calls: RefCell<FuturesUnordered<LockCallFuture>>,
-    /// The key hashes of all calls in flight. A collision only makes a command wait for an earlier one.
-    key_hashes: RefCell<KeyHashSet>,
+    in_flight: RefCell<CallsInFlight>,
     order: RefCell<ScriptOrder>,
     pub blocking: RefCell<BlockingCalls>,
     /// The command that had to wait for a script, whose reply therefore wakes the session. Stays set after the reply.
@@ -85,7 +81,7 @@ impl PipelinedLockCalls {
             keepalives: client.keepalives.clone(),
             async_calls: OnceCell::new(),
             pending_calls: RefCell::default(),
-            key_hashes: RefCell::default(),
+            in_flight: RefCell::default(),
             order: RefCell::default(),
             blocking: RefCell::default(),
             script_waits: Cell::new(0),
@@ -112,9 +108,8 @@ impl PipelinedLockCalls {
 
     /// Returns whether a lock call on this key may start now. If not, the session is woken when a call in flight ends.
     #[inline]
-    pub fn check_capacity(&self, key_hash: u64) -> bool {
-        let keys = self.key_hashes.borrow();
-        let has_room = keys.len() < PIPELINED_CALLS_MAX && !keys.contains(&key_hash);
+    pub fn check_capacity(&self, key_hash: u64, is_set_nx: bool) -> bool {
+        let has_room = self.in_flight.borrow().has_room_for(key_hash, is_set_nx);
         if !has_room {
             self.needs_wake.set(true);
         }
@@ -138,7 +133,7 @@ impl PipelinedLockCalls {
 
     /// Whether a call on the key with this hash is in flight.
     pub fn has_call_on(&self, key_hash: u64) -> bool {
-        self.key_hashes.borrow().contains(&key_hash)
+        self.in_flight.borrow().has_key(key_hash)
     }
 
     /// Registers a lock call whose script is at `position` in the pipeline, and reserves the place of its reply.
@@ -147,10 +142,11 @@ impl PipelinedLockCalls {
         self: &Rc<Self>,
         callers: &Rc<LockCallers>,
         (key_hash, slot): (u64, CallSlot),
+        is_set_nx: bool,
         wait_mode: WaitMode,
         position: &Rc<PipelinePosition>,
     ) -> LockReplyTarget {
-        self.key_hashes.borrow_mut().insert(key_hash);
+        self.in_flight.borrow_mut().add(key_hash, is_set_nx);
         let reply_slot = self.output.reserve_reply_slot();
         self.order.borrow_mut().on_call(reply_slot, position, slot);
         self.stalled_command.set(None);
@@ -204,7 +200,7 @@ impl PipelinedLockCalls {
     #[inline]
     pub fn take_waiting_call(&self) -> Option<Box<WaitingCall>> {
         let mut blocking = self.blocking.borrow_mut();
-        if blocking.has_waiting_call() && !self.key_hashes.borrow().is_empty() {
+        if blocking.has_waiting_call() && !self.in_flight.borrow().is_empty() {
             self.needs_wake.set(true);
             return None;
         }
@@ -293,7 +289,7 @@ impl PipelinedLockCalls {
     /// Takes a call out of the pipeline, and puts `reply` in its place. That is empty if the session is going to answer the call itself.
     #[inline]
     pub fn end_call(&self, recipient: &LockReplyTarget, reply: &[u8]) {
-        self.key_hashes.borrow_mut().remove(&recipient.key_hash);
+        self.in_flight.borrow_mut().remove(recipient.key_hash);
         if self.order.borrow_mut().on_reply(recipient.reply_slot) && self.stalled_command.get().is_some() {
             self.needs_wake.set(true);
         }
@@ -302,7 +298,7 @@ impl PipelinedLockCalls {
 
     /// Writes a batch's replies to the client. If more replies may follow, wakes the session instead, which writes them all at once.
     pub fn flush(&self) {
-        if self.needs_wake.take() || !self.key_hashes.borrow().is_empty() || self.worker.is_draining() {
+        if self.needs_wake.take() || !self.in_flight.borrow().is_empty() || self.worker.is_draining() {
             self.output.wake();
         } else {
             self.output.flush();
