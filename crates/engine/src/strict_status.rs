@@ -82,7 +82,7 @@ impl StrictStatus {
     pub fn problems(&self, gate: &StrictGate, membership: &Membership, now_unix_ms: u64) -> StrictProblems {
         let now = gate.now();
         let remedy = self.guard.lock().as_ref().map(|(_, remedy)| remedy.clone()).unwrap_or_default();
-        let mut peers = membership.peers();
+        let mut peers = membership.peers_of_database();
         peers.retain(|(id, peer)| {
             let is_listed =
                 || gate.read(|state| !state.has_register() || state.knows_grantor(&run_name(id, peer.run_id)));

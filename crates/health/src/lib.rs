@@ -7,6 +7,7 @@ mod certificates;
 mod detection;
 mod masters;
 mod measurements;
+mod nodes;
 mod permissions;
 mod probe;
 mod score;

@@ -113,6 +113,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
         allows_plain_set_nx: config.fallback,
         deadlock_mode: deadlock_mode(config),
         victim_policy: config.deadlock.victim,
+        url_db: config.upstream.endpoint().map_or(0, |endpoint| endpoint.db),
         heartbeat_ms: duration_ms(config.nodes.heartbeat),
         node_timeout_ms: duration_ms(config.nodes.timeout),
         event_buffer_size: config.events.buffer,

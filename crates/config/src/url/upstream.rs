@@ -78,7 +78,7 @@ pub struct ClusterSeeds {
 
 impl Upstream {
     /// The credentials, database and TLS flag for the servers that hold the data.
-    pub(crate) fn endpoint(&self) -> Option<&Endpoint> {
+    pub fn endpoint(&self) -> Option<&Endpoint> {
         match self {
             Upstream::Embedded => None,
             Upstream::Standalone(endpoint) => Some(endpoint),

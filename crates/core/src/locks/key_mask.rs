@@ -6,7 +6,7 @@ use crate::domain::LockKey;
 use crate::hash::stable_key_hash;
 
 /// One bit for each key, chosen by a hash that all nodes share. A key that is not in the set can seem to be.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct KeyMask(pub u64);
 
 impl KeyMask {

@@ -93,12 +93,14 @@ impl UpstreamHealth {
     /// The health of the upstream, of this node's certificates and of its locks' protection.
     pub fn health_report(&self) -> HealthReport {
         let now_s = (self.clock.now_unix_ms() / 1000).cast_signed();
+        let node_count = self.membership.roster().peers().len() + 1;
         self.upstream_report()
             .with_confirmation(&self.master_confirmation.report())
             .with_certificate_reasons(&effective_validity_per_file(&self.monitor.certificate_validity(), now_s), now_s)
             .with_unprotected_locks(&self.unprotected_locks(&self.reclaim.status()))
             .with_missing_capabilities(&self.store.capabilities().missing())
             .with_permission_problem(self.permissions.problem())
+            .with_node_count(node_count)
             .with_start_wait(self.start_wait())
             .with_strict_problems(self.strict_problems())
             .with_detection_problems(&self.detection_table.problems(self.clock.now()))

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 /// What a node announces so that all nodes send clients to the same place.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct DiscoveryState {
     /// Raised by the node that replaces a dead master, so that it stays the master if the other one was only paused.
     pub term: u64,
@@ -17,7 +17,7 @@ pub struct DiscoveryState {
 }
 
 /// The kinds of client that have asked any node for the topology. Nodes adopt this from each other, so it outlasts a rolling restart.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct DiscoveryClients {
     /// There are clients that follow a redirect.
     pub has_any: bool,

@@ -9,10 +9,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::directory::{DirectoryEntry, DiscoveryClients, DiscoveryState};
-use super::presence::{
-    LocalNode, NodeMessage, NodeStatus, Peer, PeerIntroduction, encode_introductions, encode_presence,
-};
+use super::presence::{Announcement, LocalNode, NodeMessage, NodeStatus, Peer, PeerIntroduction, encode_introductions};
 use super::roster::{NodeMessageAction, PeerRoster};
+use super::short_message::ShortMessage;
 use super::signing::{MessageEnvelope, MessageRecipient, SignatureError, SigningKey, SigningKeys};
 use super::wire::encode_number;
 use crate::error::LockError;
@@ -94,8 +93,8 @@ impl Membership {
 
     /// The IDs of the live peers, and their addresses for clients with or without TLS.
     pub fn peer_addresses(&self, is_tls: bool) -> Vec<(String, String)> {
-        let addresses =
-            self.peers().into_iter().map(|(id, peer)| (id, if is_tls { peer.tls_address } else { peer.address }));
+        let peers = self.peers_of_database().into_iter();
+        let addresses = peers.map(|(id, peer)| (id, if is_tls { peer.tls_address } else { peer.address }));
         addresses
             .filter(|(_, address)| !address.is_empty())
             .map(|(id, address)| (id.to_string(), address.to_string()))
@@ -157,6 +156,11 @@ impl Membership {
         peers
     }
 
+    /// The live peers that [share this node's database](LocalNode::shares_database_with), sorted by ID.
+    pub(crate) fn peers_of_database(&self) -> Vec<(Arc<str>, Peer)> {
+        self.peers().into_iter().filter(|(_, peer)| self.local_node.shares_database_with(peer)).collect()
+    }
+
     /// Refuses `feature` while a node of format 1 is alive.
     pub(crate) fn require_format_2(&self, feature: &'static str) -> Result<(), LockError> {
         let roster = self.roster();
@@ -176,13 +180,41 @@ impl Membership {
         introductions: &[PeerIntroduction],
         now: MonotonicTime,
     ) -> Vec<u8> {
-        let is_leader = self.roster().is_leader(now);
-        let discovery = self.roster().discovery;
+        let announcement = self.announcement(load, now);
+        self.roster().record_broadcast(announcement.digest());
         let further_fields = match kind {
             "bye" => vec![b"remaining".to_vec(), encode_number(self.remaining_leases.load(Ordering::Relaxed))],
             _ => encode_introductions(introductions),
         };
-        self.sign(None, &encode_presence(&self.local_node, kind, load, discovery, is_leader, false, &further_fields))
+        self.sign(None, &announcement.encode(kind, false, &further_fields))
+    }
+
+    /// Builds a signed short heartbeat, if that tells the peers as much as a whole one. A short message has no room for a second MAC.
+    pub(crate) fn short_heartbeat(&self, load: NodeStatus, now: MonotonicTime) -> Option<Vec<u8>> {
+        let digest = self.announcement(load, now).digest();
+        let is_enough = self.roster().is_short_heartbeat_enough(digest) && self.signing_keys.lock().previous.is_none();
+        let max_fence = load.max_fence;
+        is_enough
+            .then(|| self.sign_short(ShortMessage::Heartbeat { digest, sequence: self.next_sequence(), max_fence }))
+    }
+
+    pub(crate) fn sign_short(&self, message: ShortMessage) -> Vec<u8> {
+        self.signing_keys.lock().current.sign_short(&message.encode())
+    }
+
+    fn announcement(&self, status: NodeStatus, now: MonotonicTime) -> Announcement<'_> {
+        let roster = self.roster();
+        Announcement {
+            node: &self.local_node,
+            subscription_id: roster.subscription_id(),
+            status,
+            discovery: roster.discovery,
+            is_leader: roster.is_leader(now),
+        }
+    }
+
+    fn next_sequence(&self) -> u64 {
+        self.last_sequence.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     pub(crate) fn introduction_message(
@@ -191,13 +223,8 @@ impl Membership {
         load: NodeStatus,
         now: MonotonicTime,
     ) -> Vec<u8> {
-        let is_leader = self.roster().is_leader(now);
         let to = MessageRecipient { id: &recipient.recipient, subscription_id: recipient.subscription_id };
-        let discovery = self.roster().discovery;
-        self.sign(
-            Some(to),
-            &encode_presence(&self.local_node, "meet", load, discovery, is_leader, recipient.knows_recipient, &[]),
-        )
+        self.sign(Some(to), &self.announcement(load, now).encode("meet", recipient.knows_recipient, &[]))
     }
 
     /// Signs an RPC message for the peer `to`, or else for all. `None` if that peer is not alive.
@@ -209,7 +236,7 @@ impl Membership {
 
     fn sign(&self, to: Option<MessageRecipient<'_>>, body: &[u8]) -> Vec<u8> {
         let subscription_id = self.roster().subscription_id();
-        let sequence = self.last_sequence.fetch_add(1, Ordering::Relaxed) + 1;
+        let sequence = self.next_sequence();
         let LocalNode { id: from, run_id, .. } = &self.local_node;
         let keys = self.signing_keys.lock().clone();
         keys.sign(&MessageEnvelope { from, run_id: *run_id, subscription_id, sequence, to, body })
@@ -260,16 +287,29 @@ impl Membership {
     pub(crate) fn on_message<'a>(&self, message: &'a [u8], now: MonotonicTime) -> NodeMessageAction<'a> {
         // Decode before locking the roster: an RPC response can be large, and would delay the lock calls that read the roster.
         let keys = self.signing_keys.lock().clone();
-        let why = match keys.verify(message).map(NodeMessage::decode) {
+        match keys.verify(message).map(NodeMessage::decode) {
             Ok(message) => {
                 let action = self.roster().on_message(&message, now);
                 if !matches!(action, NodeMessageAction::Rpc { .. }) {
                     self.directory_changed.notify_one();
                 }
-                return action;
+                action
             }
-            Err(why) => why,
-        };
+            Err(why) => self.reject_message(why, now),
+        }
+    }
+
+    /// Verifies and handles a message from the channel of short ones.
+    pub(crate) fn on_short_message(&self, signed: &[u8], now: MonotonicTime) -> NodeMessageAction<'static> {
+        let message = self.signing_keys.lock().verify_short(signed);
+        match message.map(ShortMessage::decode) {
+            Some(Some(message)) => self.roster().on_short_message(message, now),
+            Some(None) => NodeMessageAction::None,
+            None => self.reject_message(SignatureError::InvalidMac, now),
+        }
+    }
+
+    fn reject_message(&self, why: SignatureError, now: MonotonicTime) -> NodeMessageAction<'static> {
         let should_log = self.roster().record_auth_failure(now);
         match why {
             _ if !should_log => {}

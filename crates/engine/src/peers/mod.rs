@@ -11,6 +11,7 @@ mod membership;
 mod presence;
 mod roster;
 mod rpc;
+mod short_message;
 pub mod signing;
 mod wire;
 
@@ -24,6 +25,7 @@ pub use membership::Membership;
 pub use presence::{DATA_FORMAT_VERSION, LocalNode, NodeStatus, Peer, PeerIntroduction};
 pub use roster::{NodeMessageAction, run_name};
 pub use rpc::{PeerRpc, RPC_COUNT_WAITERS, RPC_TIMEOUT, RpcResponses};
+pub use short_message::ShortMessage;
 pub use signing::SigningKey;
 pub use wire::{
     PeerRpcHandler, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcMessage, RpcOrigin, RpcRequest, encode_number, parse_number,

@@ -1,9 +1,10 @@
 //! The format of node announcements, and the state kept for each peer.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
-use lockgate_core::domain::MonotonicTime;
+use lockgate_core::domain::{Db, MonotonicTime};
 use lockgate_core::locks::KeyMask;
 use lockgate_resp::protocol::args::args;
 
@@ -20,7 +21,7 @@ const REQUIRED_DATA_FORMAT: u64 = 1;
 /// consecutive releases can share an upstream.
 const READABLE_DATA_FORMAT_MAX: u64 = 5;
 
-/// Nodes of this format and later ones read introductions and one-way requests on the channel of all nodes.
+/// Nodes of this format and later ones read short heartbeats, and introductions and one-way requests on the channel of all nodes.
 pub(super) const BROADCAST_FORMAT: u64 = 5;
 
 /// Text fields of an announcement are truncated to this many bytes.
@@ -38,9 +39,19 @@ pub struct LocalNode {
     pub tls_address: Arc<str>,
     /// The same for all nodes that share their network interfaces; empty if unknown.
     pub host_id: Arc<str>,
+    /// The database in the upstream's URL.
+    pub url_db: Db,
     pub heartbeat_interval_ms: u64,
     /// A peer that is silent for this long is declared dead.
     pub peer_timeout_ms: u64,
+}
+
+impl LocalNode {
+    /// Whether `peer` has its roster and its stored names in the same database. Node messages reach all databases of a server, but only
+    /// such peers recover together, take over each other's leases, and can serve each other's clients.
+    pub fn shares_database_with(&self, peer: &Peer) -> bool {
+        peer.url_db.is_none_or(|db| db == self.url_db)
+    }
 }
 
 /// A request to send a peer an introduction: a message that proves that this node is alive.
@@ -57,7 +68,7 @@ pub struct PeerIntroduction {
 }
 
 /// The statistics and fence state that a node sends its peers in each heartbeat.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct NodeStatus {
     pub waiters: u64,
     pub renewed_locks: u64,
@@ -80,6 +91,8 @@ pub struct Peer {
     /// The ID of the peer's current pub/sub subscription. Messages to the peer must include it, which prevents replays.
     pub subscription_id: u64,
     pub last_sequence: u64,
+    /// Identifies the peer's latest announcement, which its short heartbeats repeat.
+    pub digest: u64,
     /// The peer has sent a message with this node's current subscription ID, which proves that the peer is alive and not a replay.
     pub has_completed_handshake: bool,
     /// How many of the peer's detections this node knows, from its messages or from the stored copy.
@@ -92,6 +105,8 @@ pub struct Peer {
     /// The address for TLS clients; empty if there is none.
     pub tls_address: Arc<str>,
     pub host_id: Arc<str>,
+    /// The database in its upstream's URL. Nodes before format 5 do not announce it.
+    pub url_db: Option<Db>,
     pub discovery: DiscoveryState,
     pub status: NodeStatus,
     /// When this node first saw the peer claim leadership.
@@ -108,50 +123,64 @@ impl Peer {
     }
 }
 
-pub fn encode_presence(
-    me: &LocalNode,
-    kind: &str,
-    load: NodeStatus,
-    discovery: DiscoveryState,
-    is_leader: bool,
-    knows_recipient: bool,
-    further_fields: &[Vec<u8>],
-) -> Vec<u8> {
-    let flag = |condition: bool| if condition { "1" } else { "0" };
-    let NodeStatus {
-        waiters,
-        renewed_locks,
-        fence_offset_us,
-        max_fence,
-        subscribed_event_mask,
-        keeps_leases,
-        awaited_keys,
-        stored_detections,
-    } = load;
-    let numbers = [
-        REQUIRED_DATA_FORMAT,
-        READABLE_DATA_FORMAT_MAX,
-        me.started_at_ms,
-        waiters,
-        renewed_locks,
-        fence_offset_us,
-        max_fence,
-        subscribed_event_mask.into(),
-    ];
-    let [format, reads, started, waiters, locks, ahead, fence, event_mask] = numbers.map(|number| number.to_string());
-    #[rustfmt::skip]
-    let fields = [
-        kind, "format", &format, "reads", &reads, "version", env!("CARGO_PKG_VERSION"), "started", &started,
-        "address", &me.address, "waiters", &waiters, "locks", &locks, "leads", flag(is_leader), "ahead", &ahead,
-        "fence", &fence, "knows", flag(knows_recipient), "listens", &event_mask,
-        "writes", &DATA_FORMAT_VERSION.to_string(), "leases", flag(keeps_leases), "tls", &me.tls_address,
-        "host", &me.host_id, "term", &discovery.term.to_string(), "since", &discovery.serving_since_ms.to_string(),
-        "leaving", flag(discovery.is_leaving), "asked", flag(discovery.clients.has_any),
-        "asked_replicas", flag(discovery.clients.has_replica_readers), "asked_go", flag(discovery.clients.has_go_redis_cluster),
-        "unawaited", &(!awaited_keys.0).to_string(), "detected", &stored_detections.to_string(),
-    ];
-    let fields = fields.into_iter().map(str::as_bytes).chain(further_fields.iter().map(Vec::as_slice));
-    encode_resp_array(&fields.collect::<Vec<_>>())
+/// What a node says about itself in a heartbeat, an introduction or a goodbye.
+#[derive(Debug, Clone, Copy)]
+pub struct Announcement<'a> {
+    pub node: &'a LocalNode,
+    pub subscription_id: u64,
+    pub status: NodeStatus,
+    pub discovery: DiscoveryState,
+    pub is_leader: bool,
+}
+
+impl Announcement<'_> {
+    /// Covers the sender and all that can change, except for the highest fence. Peers only compare it, so the hash may differ by version.
+    pub fn digest(&self) -> u64 {
+        let sender = (&self.node.id, self.node.run_id, self.subscription_id);
+        let state = (NodeStatus { max_fence: 0, ..self.status }, self.discovery, self.is_leader);
+        BuildHasherDefault::<DefaultHasher>::default().hash_one((sender, state))
+    }
+
+    pub fn encode(&self, kind: &str, knows_recipient: bool, further_fields: &[Vec<u8>]) -> Vec<u8> {
+        let Announcement { node: me, status, discovery, is_leader, .. } = *self;
+        let flag = |condition: bool| if condition { "1" } else { "0" };
+        let NodeStatus {
+            waiters,
+            renewed_locks,
+            fence_offset_us,
+            max_fence,
+            subscribed_event_mask,
+            keeps_leases,
+            awaited_keys,
+            stored_detections,
+        } = status;
+        let numbers = [
+            REQUIRED_DATA_FORMAT,
+            READABLE_DATA_FORMAT_MAX,
+            me.started_at_ms,
+            waiters,
+            renewed_locks,
+            fence_offset_us,
+            max_fence,
+            subscribed_event_mask.into(),
+        ];
+        let [format, reads, started, waiters, locks, ahead, fence, event_mask] =
+            numbers.map(|number| number.to_string());
+        #[rustfmt::skip]
+        let fields = [
+            kind, "format", &format, "reads", &reads, "version", env!("CARGO_PKG_VERSION"), "started", &started,
+            "address", &me.address, "waiters", &waiters, "locks", &locks, "leads", flag(is_leader), "ahead", &ahead,
+            "fence", &fence, "knows", flag(knows_recipient), "listens", &event_mask,
+            "writes", &DATA_FORMAT_VERSION.to_string(), "leases", flag(keeps_leases), "tls", &me.tls_address,
+            "host", &me.host_id, "term", &discovery.term.to_string(), "since", &discovery.serving_since_ms.to_string(),
+            "leaving", flag(discovery.is_leaving), "asked", flag(discovery.clients.has_any),
+            "asked_replicas", flag(discovery.clients.has_replica_readers), "asked_go", flag(discovery.clients.has_go_redis_cluster),
+            "unawaited", &(!awaited_keys.0).to_string(), "detected", &stored_detections.to_string(),
+            "db", &me.url_db.to_string(), "digest", &self.digest().to_string(),
+        ];
+        let fields = fields.into_iter().map(str::as_bytes).chain(further_fields.iter().map(Vec::as_slice));
+        encode_resp_array(&fields.collect::<Vec<_>>())
+    }
 }
 
 /// The field with which a heartbeat introduces its sender. It has a line for each recipient: its subscription ID, 1 if the sender knows
@@ -210,6 +239,7 @@ impl<'a> NodeMessage<'a> {
             run_id: message.run_id,
             subscription_id: message.subscription_id,
             last_sequence: message.sequence,
+            digest: self.number_field("digest"),
             has_completed_handshake: true,
             known_detections: before.map_or(0, |before| before.known_detections),
             version: self.text_field("version"),
@@ -219,6 +249,7 @@ impl<'a> NodeMessage<'a> {
             address: self.text_field("address"),
             tls_address: self.text_field("tls"),
             host_id: self.text_field("host"),
+            url_db: self.fields.get(&b"db"[..]).and_then(|text| parse_number(text)),
             discovery: DiscoveryState {
                 term: self.number_field("term"),
                 serving_since_ms: self.number_field("since"),

@@ -1,6 +1,6 @@
 //! The membership protocol, without I/O. After subscribing, a node announces itself on `lockgate:nodes`, and each peer replies with
-//! an introduction: on that node's own channel, or [in a heartbeat](super::introductions) to several. Nodes with peers send heartbeats, and
-//! a peer that is silent for the node timeout is declared dead. A lone node sends nothing once it has received its own announcement. No
+//! an introduction: on that node's own channel, or [in a heartbeat](super::introductions) to several. Nodes with peers send heartbeats, which are
+//! [short](super::short_message) while nothing changes. A peer that is silent for the node timeout is declared dead. A lone node sends nothing once it has received its own announcement. No
 //! membership state is stored upstream.
 //!
 //! A peer counts as alive only after it has addressed this node's current subscription, and its sequence numbers must increase. So a
@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 use super::crashed_nodes::CrashedNodes;
 use super::directory::{DirectoryEntry, DiscoveryState};
 use super::presence::{BROADCAST_FORMAT, LocalNode, NodeMessage, Peer, PeerIntroduction};
+use super::short_message::ShortMessage;
 use super::signing::MessageEnvelope;
 
 /// Nodes beyond this number of peers are ignored.
@@ -63,6 +64,8 @@ pub struct PeerRoster {
     last_auth_failure: Option<(MonotonicTime, MonotonicTime)>,
     /// When this node last received one of its own broadcasts, which proves that pub/sub works.
     last_own_message_at: Option<MonotonicTime>,
+    /// The digest of this node's latest announcement to all.
+    broadcast_digest: u64,
     /// Set when this node subscribes or declares a peer dead. Cleared when it receives its own announcement back.
     must_announce_self: bool,
     /// While this node is the leader: when its lease ends, and when it became the leader.
@@ -80,7 +83,16 @@ pub struct PeerRoster {
 pub enum NodeMessageAction<'a> {
     None,
     Introduce(PeerIntroduction),
-    Rpc { from: &'a str, body: &'a [u8] },
+    /// Ask for the announcement that a short heartbeat has named.
+    RequestAnnouncement {
+        digest: u64,
+    },
+    /// Send a whole heartbeat.
+    Announce,
+    Rpc {
+        from: &'a str,
+        body: &'a [u8],
+    },
 }
 
 impl PeerRoster {
@@ -101,7 +113,7 @@ impl PeerRoster {
             always_names_itself: false,
             state: self.discovery,
         };
-        let peers = self.peers.iter().map(|(id, peer)| DirectoryEntry {
+        let peers = self.peers_of_database().map(|(id, peer)| DirectoryEntry {
             id: id.clone(),
             is_local: false,
             address: peer.address.clone(),
@@ -117,6 +129,11 @@ impl PeerRoster {
 
     pub fn peers(&self) -> &FastMap<Arc<str>, Peer> {
         &self.peers
+    }
+
+    /// The peers that [share this node's database](LocalNode::shares_database_with).
+    pub fn peers_of_database(&self) -> impl Iterator<Item = (&Arc<str>, &Peer)> {
+        self.peers.iter().filter(|(_, peer)| self.local_node.shares_database_with(peer))
     }
 
     #[cfg(any(test, feature = "testing"))]
@@ -183,6 +200,47 @@ impl PeerRoster {
         introduction.map_or(NodeMessageAction::None, NodeMessageAction::Introduce)
     }
 
+    pub fn on_short_message(&mut self, message: ShortMessage, now: MonotonicTime) -> NodeMessageAction<'static> {
+        match message {
+            ShortMessage::Heartbeat { digest, .. } if digest == self.broadcast_digest => {
+                // The digest is that of an earlier subscription until this node has announced the present one.
+                self.last_own_message_at = self.last_own_message_at.map(|_| now);
+            }
+            ShortMessage::Heartbeat { digest, sequence, max_fence } => {
+                self.announced_fences.1 = self.announced_fences.1.max(max_fence);
+                let Some(peer) =
+                    self.peers.values_mut().find(|peer| peer.digest == digest && peer.has_completed_handshake)
+                else {
+                    let may_ask = self.try_count_introduction(now);
+                    return if may_ask {
+                        NodeMessageAction::RequestAnnouncement { digest }
+                    } else {
+                        NodeMessageAction::None
+                    };
+                };
+                if peer.last_sequence < sequence {
+                    (peer.last_sequence, peer.last_seen, peer.status.max_fence) = (sequence, now, max_fence);
+                }
+            }
+            ShortMessage::AnnouncementRequest { digest } if digest == self.broadcast_digest => {
+                return NodeMessageAction::Announce;
+            }
+            ShortMessage::AnnouncementRequest { .. } => {}
+        }
+        NodeMessageAction::None
+    }
+
+    pub fn record_broadcast(&mut self, digest: u64) {
+        self.broadcast_digest = digest;
+    }
+
+    /// Whether all peers have got the announcement with this digest, and read short heartbeats.
+    pub fn is_short_heartbeat_enough(&self, digest: u64) -> bool {
+        digest == self.broadcast_digest
+            && !self.must_announce_self
+            && self.peers.values().all(|peer| peer.has_completed_handshake && peer.format_version >= BROADCAST_FORMAT)
+    }
+
     fn on_heartbeat(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<PeerIntroduction> {
         let envelope = &message.envelope;
         let Some(known) = self.peers.get_mut(envelope.from).filter(|peer| peer.run_id >= envelope.run_id) else {
@@ -207,7 +265,9 @@ impl PeerRoster {
                 self.stopped_nodes.pop_front();
             }
             self.stopped_nodes.push_back((name, remaining_leases));
-            self.unsearched_leases = self.unsearched_leases.saturating_add(remaining_leases);
+            if self.local_node.shares_database_with(peer) {
+                self.unsearched_leases = self.unsearched_leases.saturating_add(remaining_leases);
+            }
             // The peer answered its waiters at shutdown, but may have failed to remove their registrations.
             self.needs_queue_cleanup |= peer.status.waiters > 0;
             self.remove_peer(envelope.from);
@@ -231,7 +291,7 @@ impl PeerRoster {
             None if is_full => return None,
             None => {
                 let peer = message.to_peer(now, None);
-                log_new_peer(envelope.from, &peer);
+                log_new_peer(envelope.from, &peer, &self.local_node);
                 // A node without leases joins no recovery. As a peer, it announces its first one.
                 if !peer.status.keeps_leases {
                     self.crashed_nodes.remove(&run_name(envelope.from, envelope.run_id));
@@ -436,7 +496,7 @@ impl PeerRoster {
 
     /// The nodes that may have leases to restore, as [`run_name`]s.
     pub fn lease_keepers(&self) -> Vec<String> {
-        let live = self.peers.iter().filter(|(_, peer)| peer.status.keeps_leases);
+        let live = self.peers_of_database().filter(|(_, peer)| peer.status.keeps_leases);
         let mut names: Vec<String> = live.map(|(id, peer)| run_name(id, peer.run_id)).collect();
         names.extend(self.crashed_nodes.names().map(str::to_owned));
         names.sort();
@@ -445,7 +505,7 @@ impl PeerRoster {
     }
 
     pub fn has_lease_keepers(&self) -> bool {
-        !self.crashed_nodes.is_empty() || self.peers.values().any(|peer| peer.status.keeps_leases)
+        !self.crashed_nodes.is_empty() || self.peers_of_database().any(|(_, peer)| peer.status.keeps_leases)
     }
 
     /// Whether the node with this [`run_name`] has stopped in an orderly way.
@@ -501,7 +561,8 @@ impl PeerRoster {
     }
 
     fn remember_lease_keeper(&mut self, id: &str, now: MonotonicTime) {
-        let Some(peer) = self.peers.get(id).filter(|peer| peer.status.keeps_leases) else { return };
+        let is_keeper = |peer: &&Peer| peer.status.keeps_leases && self.local_node.shares_database_with(peer);
+        let Some(peer) = self.peers.get(id).filter(is_keeper) else { return };
         self.crashed_nodes.insert(run_name(id, peer.run_id), now, PEERS_MAX);
     }
 
@@ -562,7 +623,7 @@ impl PeerRoster {
         self.peers.get(id).is_some_and(|peer| peer.run_id == run_id && peer.has_completed_handshake)
     }
 
-    /// Counts an introduction that is sent alone. Returns `false` if it exceeds the rate limit of `PEERS_MAX` per heartbeat interval.
+    /// Counts an introduction that is sent alone, or a request for an announcement. Returns `false` if it exceeds the rate limit of `PEERS_MAX` per heartbeat interval.
     fn try_count_introduction(&mut self, now: MonotonicTime) -> bool {
         if self.introduction_rate_window.0.plus_ms(self.local_node.heartbeat_interval_ms) <= now {
             self.introduction_rate_window = (now, 0);
@@ -582,9 +643,14 @@ fn introduction_for_sender(message: &NodeMessage<'_>, knows_recipient: bool) -> 
     PeerIntroduction { recipient: from.into(), run_id, subscription_id, knows_recipient, can_be_joined: false }
 }
 
-fn log_new_peer(node: &str, peer: &Peer) {
+fn log_new_peer(node: &str, peer: &Peer, local_node: &LocalNode) {
     let Peer { address, version, format_version, .. } = peer;
-    if peer.is_compatible {
+    if !local_node.shares_database_with(peer) {
+        tracing::info!(
+            %node, %address, %version, db = peer.url_db,
+            "discovered a node with another database in its upstream's URL; a failover protects only locks that the two do not share"
+        );
+    } else if peer.is_compatible {
         tracing::info!(%node, %address, %version, "discovered another node");
     } else {
         tracing::error!(
@@ -595,449 +661,4 @@ fn log_new_peer(node: &str, peer: &Peer) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::peers::NodeStatus;
-    use crate::peers::membership::Membership;
-    use crate::peers::signing::{MessageRecipient, SigningKey};
-    use lockgate_resp::protocol::args::encode_command;
-
-    fn node_with_key(signing_key: SigningKey, id: &str, run_id: u64) -> Membership {
-        let node = Membership::new(
-            LocalNode {
-                id: id.into(),
-                run_id,
-                started_at_ms: 17,
-                address: "127.0.0.1:7379".into(),
-                tls_address: "".into(),
-                host_id: "".into(),
-                heartbeat_interval_ms: 1000,
-                peer_timeout_ms: 3000,
-            },
-            signing_key,
-        );
-        node.roster().begin_subscription(run_id);
-        node.roster().on_subscribed(at(0));
-        node
-    }
-
-    fn node(id: &str, run_id: u64) -> Membership {
-        node_with_key(SigningKey::default(), id, run_id)
-    }
-
-    fn at(ms: u64) -> MonotonicTime {
-        MonotonicTime::default().plus_ms(ms)
-    }
-
-    const LOAD: NodeStatus = NodeStatus {
-        awaited_keys: KeyMask(0b101),
-        waiters: 2,
-        renewed_locks: 1,
-        fence_offset_us: 0,
-        max_fence: 0,
-        subscribed_event_mask: 0,
-        keeps_leases: false,
-        stored_detections: 0,
-    };
-
-    fn presence_of(node: &Membership, kind: &str) -> Vec<u8> {
-        node.presence_message(kind, LOAD, &[], at(0))
-    }
-
-    /// Delivers `message` and all resulting introductions between the two nodes. Returns the number of introductions.
-    fn deliver(receiver: &Membership, sender: &Membership, message: &[u8], now: MonotonicTime) -> usize {
-        match receiver.on_message(message, now) {
-            NodeMessageAction::Introduce(recipient) => {
-                1 + deliver(sender, receiver, &receiver.introduction_message(&recipient, LOAD, now), now)
-            }
-            _ => 0,
-        }
-    }
-
-    fn names(node: &Membership) -> Vec<String> {
-        node.peers().into_iter().map(|(id, _)| id.to_string()).collect()
-    }
-
-    /// Two nodes that know each other.
-    fn pair() -> (Membership, Membership) {
-        let a = node("a", 1);
-        let b = node("b", 1);
-        assert_eq!(deliver(&a, &b, &presence_of(&b, "alive"), at(0)), 2);
-        (a, b)
-    }
-
-    fn request_from(node: &Membership, to: &str) -> Vec<u8> {
-        node.sign_rpc_message(Some(to), b"*1\r\n$3\r\nask\r\n").expect("it is known")
-    }
-
-    fn is_accepted(news: &NodeMessageAction<'_>) -> bool {
-        matches!(news, NodeMessageAction::Rpc { .. })
-    }
-
-    #[test]
-    fn a_newcomer_announces_itself_and_is_answered() {
-        let (a, b) = pair();
-        assert_eq!((names(&a), names(&b)), (vec!["b".to_owned()], vec!["a".to_owned()]));
-        assert_eq!(deliver(&a, &b, &presence_of(&b, "alive"), at(1005)), 0, "a known peer needs no introduction");
-        let (_, peer) = &a.peers()[0];
-        assert_eq!((peer.status.waiters, peer.status.renewed_locks, peer.started_at_ms), (2, 1, 17));
-        assert_eq!((&*peer.address, peer.last_seen, peer.is_compatible), ("127.0.0.1:7379", at(1005), true));
-        let newer = node("b", 2);
-        deliver(&a, &newer, &presence_of(&newer, "alive"), at(1100));
-        assert_eq!(a.on_message(&presence_of(&b, "alive"), at(1200)), NodeMessageAction::None);
-        assert_eq!(a.peers()[0].1.run_id, 2, "messages from an earlier run are ignored");
-        a.on_message(&presence_of(&b, "bye"), at(1300));
-        assert_eq!(names(&a), ["b"]);
-        a.on_message(&presence_of(&newer, "bye"), at(1300));
-        assert!(a.is_alone());
-    }
-
-    /// A node that restarts with its clock set back is nobody's peer until its earlier run has timed out.
-    #[test]
-    fn fences_are_adopted_from_a_node_that_is_no_peer_yet() {
-        let (a, b) = (node("a", 1), node("b", 1));
-        let status = NodeStatus { fence_offset_us: 7, max_fence: 9, ..LOAD };
-        a.on_message(&b.presence_message("alive", status, &[], at(0)), at(0));
-        a.on_message(&presence_of(&b, "alive"), at(1));
-        let (offset_us, fence) = a.roster().announced_fences();
-        assert_eq!((a.is_alone(), offset_us, fence), (true, 7, 9));
-    }
-
-    #[test]
-    fn a_run_is_gone_only_if_one_with_a_higher_id_has_answered_since_the_failover() {
-        let (a, b) = (node("a", 1), node("b", 5));
-        deliver(&a, &b, &presence_of(&b, "alive"), at(0));
-        let is_gone = |name| a.roster().is_gone(name, u64::MAX, at(1));
-        assert_eq!(["b:4", "b:5", "b:6"].map(is_gone), [true, false, false]);
-        a.roster().on_subscription_lost(at(1));
-        assert!(!is_gone("b:4"));
-        a.roster().begin_subscription(2);
-        a.roster().on_subscribed(at(1));
-        assert!(!is_gone("b:4"));
-        deliver(&b, &a, &presence_of(&a, "alive"), at(1));
-        assert!(is_gone("b:4"));
-    }
-
-    #[test]
-    fn a_recovery_waits_for_a_node_that_has_restarted_with_its_clock_set_back() {
-        let (local, earlier, restarted) = (node("a", 1), node("b", 9), node("b", 5));
-        for sender in [&earlier, &restarted] {
-            deliver(&local, sender, &presence_of(sender, "alive"), at(0));
-        }
-        assert_eq!(local.roster().lease_keepers(), ["b:5"]);
-    }
-
-    #[test]
-    fn a_recovery_does_not_wait_for_an_idle_peer_that_has_restarted_with_its_clock_set_back() {
-        let (local, earlier, restarted) = (node("a", 1), node("b", 9), node("b", 5));
-        for sender in [&earlier, &restarted] {
-            deliver(&local, sender, &presence_of(sender, "alive"), at(0));
-        }
-        assert!(local.roster().remove_dead_peers(at(3000)));
-        deliver(&restarted, &local, &presence_of(&local, "alive"), at(3000));
-        assert!(!local.roster().has_lease_keepers());
-        local.roster().mark_lease_keeper("b");
-        assert_eq!(local.roster().lease_keepers(), ["b:5"]);
-    }
-
-    #[test]
-    fn nodes_that_start_together_discover_each_other() {
-        let a = node("a", 1);
-        let b = node("b", 1);
-        let from_a = presence_of(&a, "alive");
-        let from_b = presence_of(&b, "alive");
-        deliver(&a, &b, &from_b, at(0));
-        deliver(&b, &a, &from_a, at(0));
-        assert_eq!((names(&a).len(), names(&b).len()), (1, 1));
-    }
-
-    #[test]
-    fn a_node_declared_dead_can_rejoin() {
-        let (a, b) = pair();
-        assert!(a.roster().remove_dead_peers(at(3000)) && a.is_alone());
-        assert_eq!(
-            deliver(&a, &b, &presence_of(&b, "alive"), at(3500)),
-            2,
-            "b still knows a and must introduce itself again"
-        );
-        assert_eq!(names(&a), ["b"]);
-        assert!(
-            is_accepted(&a.on_message(&request_from(&b, "a"), at(3600)))
-                && is_accepted(&b.on_message(&request_from(&a, "b"), at(3600)))
-        );
-    }
-
-    #[test]
-    fn a_silent_node_is_lost_until_it_returns_or_half_an_hour_has_passed() {
-        let (a, b) = pair();
-        a.roster().remove_dead_peers(at(3000));
-        assert_eq!([1_802_999, 1_803_000].map(|ms| a.roster().dead_peer_count(at(ms))), [1, 0]);
-        deliver(&a, &b, &presence_of(&b, "alive"), at(3500));
-        assert_eq!(a.roster().dead_peer_count(at(3500)), 0);
-        a.on_message(&presence_of(&b, "bye"), at(4000));
-        a.roster().remove_dead_peers(at(9000));
-        assert!(a.is_alone() && a.roster().dead_peer_count(at(9000)) == 0, "a shutdown is no loss");
-    }
-
-    #[test]
-    fn a_message_with_another_secret_is_ignored() {
-        let a = node("a", 1);
-        let b = node_with_key(SigningKey::from_secret(b"other"), "b", 1);
-        a.on_message(&presence_of(&a, "alive"), at(0));
-        assert_eq!(a.on_message(&presence_of(&b, "alive"), at(1000)), NodeMessageAction::None);
-        assert!(a.is_alone());
-        assert!(!a.roster().knows_all_peers(at(3000)), "a message failed verification recently");
-        assert!(a.roster().knows_all_peers(at(4000)));
-    }
-
-    #[test]
-    fn replayed_messages_are_ignored() {
-        let a = node("a", 1);
-        let b = node("b", 1);
-        let NodeMessageAction::Introduce(recipient) = b.on_message(&presence_of(&a, "alive"), at(0)) else {
-            panic!("it answers")
-        };
-        let met = b.introduction_message(&recipient, LOAD, at(0));
-        deliver(&a, &b, &met, at(0));
-        let recorded = [presence_of(&b, "alive"), request_from(&b, "a"), presence_of(&b, "bye")];
-        assert_eq!(a.on_message(&recorded[0], at(10)), NodeMessageAction::None);
-        assert!(is_accepted(&a.on_message(&recorded[1], at(20))));
-        for message in &recorded[..2] {
-            assert_eq!(a.on_message(message, at(500)), NodeMessageAction::None, "a replay is ignored");
-        }
-        assert_eq!(a.peers()[0].1.last_seen, at(20), "a replay is not a sign of life");
-        a.on_message(&recorded[2], at(600));
-        assert!(a.is_alone());
-        // Replays must not revive the departed node.
-        for message in recorded.iter().chain([&met]) {
-            assert!(!is_accepted(&a.on_message(message, at(700))));
-        }
-        assert!(a.is_alone());
-        // Overflow the map of departed nodes.
-        for number in 0..2 * PEERS_MAX {
-            let other = node(&format!("n{number}"), 1);
-            deliver(&a, &other, &presence_of(&other, "alive"), at(2000 * number as u64));
-            a.on_message(&presence_of(&other, "bye"), at(2000 * number as u64));
-        }
-        assert!(a.roster().departed_peer_sequences.len() <= PEERS_MAX);
-        a.on_message(&met, at(9_000_000));
-        assert!(a.is_alone());
-        // A restarted node with the same ID also rejects the replays.
-        let later = node("a", 9);
-        for message in &recorded {
-            assert!(!is_accepted(&later.on_message(message, at(800))));
-        }
-        assert!(later.is_alone());
-    }
-
-    #[test]
-    fn messages_missed_while_unsubscribed_cannot_be_replayed() {
-        let (a, b) = pair();
-        let c = node("c", 1);
-        deliver(&c, &b, &presence_of(&b, "alive"), at(0));
-        a.roster().on_subscription_lost(MonotonicTime::default());
-        let missed = [presence_of(&b, "alive"), request_from(&b, "a"), presence_of(&b, "bye")];
-        a.roster().begin_subscription(500);
-        a.roster().on_subscribed(at(1000));
-        let heard = a.peers()[0].1.last_seen;
-        for message in &missed {
-            assert!(!is_accepted(&a.on_message(message, at(1100))));
-        }
-        assert_eq!((names(&a), a.peers()[0].1.last_seen), (vec!["b".to_owned()], heard));
-        // The live peer answers a new announcement.
-        let announced = presence_of(&a, "alive");
-        assert_eq!(deliver(&b, &a, &announced, at(1200)), 1);
-        assert!(is_accepted(&a.on_message(&request_from(&b, "a"), at(1300))));
-        // A message for one node is ignored by another.
-        assert_eq!(c.on_message(&request_from(&b, "a"), at(1300)), NodeMessageAction::None);
-    }
-
-    #[test]
-    fn peers_time_out_only_while_subscribed() {
-        let (a, b) = pair();
-        a.on_message(&presence_of(&b, "alive"), at(100));
-        assert_eq!(a.roster().next_peer_timeout(), Some(at(3100)));
-        assert!(!a.roster().remove_dead_peers(at(3099)));
-        assert_eq!(names(&a), ["b"]);
-        // The link is lost and restored.
-        a.roster().on_subscription_lost(MonotonicTime::default());
-        assert!(!a.roster().remove_dead_peers(at(9000)));
-        a.roster().on_subscribed(at(9000));
-        assert!(!a.roster().remove_dead_peers(at(11_999)));
-        assert_eq!(names(&a), ["b"]);
-        assert!(!a.roster().take_queue_cleanup_flag());
-        assert!(a.roster().remove_dead_peers(at(12_000)));
-        assert!(a.is_alone() && a.roster().take_queue_cleanup_flag());
-    }
-
-    #[test]
-    fn a_heartbeat_request_is_taken_once() {
-        let a = node("a", 1);
-        assert!(!a.take_heartbeat_request());
-        a.request_heartbeat();
-        assert!(a.take_heartbeat_request() && !a.take_heartbeat_request());
-    }
-
-    #[test]
-    fn a_duplicate_id_is_reported_only_after_a_live_reply() {
-        let namesake = node("a", 2);
-        let later = node("a", 9);
-        let a = node("a", 1);
-        let reported_duplicate = |node: &Membership| node.roster().reported_duplicate_run_id;
-        let alive = presence_of(&namesake, "alive");
-        assert!(matches!(a.on_message(&alive, at(1)), NodeMessageAction::Introduce(_)), "the sender is challenged");
-        assert_eq!(reported_duplicate(&a), 0, "the message may be a replay");
-        let announcement = presence_of(&a, "alive");
-        let NodeMessageAction::Introduce(recipient) = namesake.on_message(&announcement, at(2)) else {
-            panic!("it answers")
-        };
-        let met = namesake.introduction_message(&recipient, LOAD, at(2));
-        a.on_message(&met, at(2));
-        assert_eq!(reported_duplicate(&a), 2);
-        // The reply was addressed to an earlier run of this node.
-        later.on_message(&met, at(3));
-        assert_eq!(reported_duplicate(&later), 0);
-        assert!(a.is_alone() && later.is_alone(), "a duplicate ID is not a peer");
-    }
-
-    #[test]
-    fn receiving_its_own_message_proves_that_a_node_can_publish() {
-        let namesake = node("a", 2);
-        let a = node("a", 1);
-        assert!(!a.roster().can_reach_peers(at(0)));
-        a.on_message(&presence_of(&namesake, "alive"), at(1));
-        assert!(!a.roster().can_reach_peers(at(1)), "the message came from another run");
-        a.on_message(&presence_of(&a, "alive"), at(2));
-        assert!(a.roster().can_reach_peers(at(2)) && !a.roster().knows_all_peers(at(2)) && a.is_alone());
-        assert!(
-            a.roster().knows_all_peers(at(3000)) && a.roster().can_reach_peers(at(60_000)),
-            "a lone node needs only one echo"
-        );
-        let b = node("b", 1);
-        deliver(&a, &b, &presence_of(&b, "alive"), at(60_000));
-        assert!(!a.roster().can_reach_peers(at(60_000)), "a node with peers needs a recent echo");
-        a.on_message(&presence_of(&a, "alive"), at(60_000));
-        assert!(a.roster().can_reach_peers(at(60_000)) && !a.roster().can_reach_peers(at(63_000)));
-        a.roster().begin_subscription(99);
-        assert!(!a.roster().can_reach_peers(at(60_001)));
-    }
-
-    #[test]
-    fn the_latest_of_two_leaders_wins() {
-        let a = node("a", 1);
-        let b = node("b", 1);
-        let c = node("c", 1);
-        a.on_message(&presence_of(&a, "alive"), at(0));
-        assert_eq!(a.roster().leader(at(0)).as_deref(), Some("a"), "a lone node leads");
-        b.roster().set_leader_until(Some(at(3000)), at(0));
-        deliver(&a, &b, &presence_of(&b, "alive"), at(10));
-        assert_eq!(a.roster().leader(at(10)).as_deref(), Some("b"));
-        assert!(a.leadership_status(at(10)).peer_is_leader && !a.roster().take_queue_cleanup_flag());
-        c.roster().set_leader_until(Some(at(9000)), at(3100));
-        deliver(&a, &c, &c.presence_message("alive", LOAD, &[], at(3100)), at(3100));
-        assert_eq!(a.roster().leader(at(3100)).as_deref(), Some("c"), "the latest leader wins");
-        a.on_message(&b.presence_message("alive", LOAD, &[], at(3200)), at(3200));
-        assert_eq!(a.roster().leader(at(3200)).as_deref(), Some("c"), "an expired leader stops claiming leadership");
-        assert!(a.roster().set_leader_until(Some(at(6000)), at(3300)));
-        assert_eq!(a.roster().leader(at(3300)).as_deref(), Some("a"));
-        assert!(!a.roster().set_leader_until(Some(at(7000)), at(3400)));
-        assert!(a.leadership_status(at(3400)).is_leader);
-        assert_eq!(a.roster().leader(at(7000)).as_deref(), Some("c"));
-    }
-
-    #[test]
-    fn a_new_introduction_keeps_the_leadership_start_time() {
-        let (a, b) = pair();
-        b.roster().set_leader_until(Some(at(60_000)), at(0));
-        a.on_message(&b.presence_message("alive", LOAD, &[], at(10)), at(10));
-        a.roster().on_subscription_lost(MonotonicTime::default());
-        a.roster().begin_subscription(500);
-        a.roster().on_subscribed(at(1000));
-        deliver(&b, &a, &presence_of(&a, "alive"), at(1200));
-        let (_, peer) = &a.peers()[0];
-        assert_eq!((peer.last_seen, peer.leader_since), (at(1200), Some(at(10))));
-    }
-
-    #[test]
-    fn a_node_with_an_incompatible_format_is_marked() {
-        let a = node("a", 1);
-        let seal = SigningKey::default();
-        let mut body = Vec::new();
-        encode_command(&["meet", "format", "6", "reads", "6", "and", "more", "knows", "1", "odd one out"], &mut body);
-        let subscription_id = a.roster().subscription_id;
-        let to = Some(MessageRecipient { id: "a", subscription_id });
-        let envelope = MessageEnvelope { from: "new", run_id: 1, subscription_id: 1, sequence: 1, to, body: &body };
-        assert_eq!(a.on_message(&seal.sign(&envelope), at(0)), NodeMessageAction::None);
-        assert!(!a.peers()[0].1.is_compatible);
-        let wrong_subscription = Some(MessageRecipient { id: "a", subscription_id: subscription_id + 1 });
-        for odd in [
-            MessageEnvelope { from: "", ..envelope.clone() },
-            MessageEnvelope { from: "con\ntrol", ..envelope.clone() },
-            MessageEnvelope { from: &"x".repeat(300), ..envelope.clone() },
-            MessageEnvelope { from: "other", to: wrong_subscription, ..envelope.clone() },
-            MessageEnvelope { from: "other", to: None, ..envelope.clone() },
-            MessageEnvelope { from: "other", body: b"", ..envelope.clone() },
-        ] {
-            assert_eq!(a.on_message(&seal.sign(&odd), at(0)), NodeMessageAction::None, "{odd:?}");
-        }
-        for odd in [&b""[..], b"*1\r\n$5\r\nalive\r\n", b"*9\r\n", b"hello"] {
-            assert_eq!(a.on_message(odd, at(0)), NodeMessageAction::None);
-        }
-        assert_eq!(names(&a), ["new"]);
-    }
-
-    #[test]
-    fn one_heartbeat_introduces_a_node_to_those_that_it_names_and_only_once() {
-        let [a, b, c, d] = ["a", "b", "c c", "d"].map(|id| node(id, 1));
-        let introductions = [&b, &c].map(|peer| match a.on_message(&presence_of(peer, "alive"), at(0)) {
-            NodeMessageAction::Introduce(introduction) => introduction,
-            other => panic!("{other:?}"),
-        });
-        let heartbeat = a.presence_message("alive", LOAD, &introductions, at(0));
-        for peer in [&b, &c] {
-            assert_eq!(deliver(peer, &a, &heartbeat, at(0)), 1);
-            assert_eq!(names(peer), ["a"]);
-        }
-        d.on_message(&heartbeat, at(0));
-        assert!(names(&d).is_empty());
-
-        let request = a.sign_rpc_message(None, b"*1\r\n$3\r\nask\r\n").unwrap();
-        assert_eq!(
-            [&b, &b, &c, &d].map(|peer| is_accepted(&peer.on_message(&request, at(0)))),
-            [true, false, true, false]
-        );
-
-        b.on_message(&presence_of(&a, "bye"), at(0));
-        c.roster().begin_subscription(9);
-        for peer in [&b, &c] {
-            peer.on_message(&heartbeat, at(0));
-            assert!(!peer.roster().has_met("a", 1), "a replay");
-        }
-    }
-
-    #[test]
-    fn a_peer_has_the_format_that_it_writes() {
-        let a = node("a", 1);
-        let b = node("b", 1);
-        deliver(&a, &b, &presence_of(&b, "alive"), at(0));
-        let mut body = Vec::new();
-        encode_command(&["meet", "format", "1", "reads", "1", "knows", "1"], &mut body);
-        let to = Some(MessageRecipient { id: "a", subscription_id: a.roster().subscription_id });
-        let envelope = MessageEnvelope { from: "old", run_id: 1, subscription_id: 1, sequence: 1, to, body: &body };
-        a.on_message(&SigningKey::default().sign(&envelope), at(0));
-        let formats: Vec<_> = a.peers().iter().map(|(_, peer)| (peer.format_version, peer.is_compatible)).collect();
-        assert_eq!(formats, [(5, true), (1, true)]);
-    }
-
-    #[test]
-    fn peers_and_introductions_are_bounded() {
-        let a = node("a", 1);
-        let mut introductions = 0;
-        for number in 0..2 * PEERS_MAX {
-            let other = node(&format!("n{number}"), 1);
-            introductions += deliver(&a, &other, &presence_of(&other, "alive"), at(0));
-        }
-        assert_eq!(a.peers().len(), PEERS_MAX);
-        assert_eq!(introductions, 2 * PEERS_MAX);
-    }
-}
+mod tests;

@@ -8,12 +8,15 @@ use std::num::NonZeroU32;
 
 use lockgate_resp::protocol::args::args;
 use ring::{hmac, pbkdf2};
+use subtle::ConstantTimeEq;
 
 use super::wire::{encode_number, encode_resp_array, parse_number};
 
 const MESSAGE_FORMAT_VERSION: u64 = 1;
 /// The newest format that this release reads. A new format is read for one release before it is written.
 const READABLE_MESSAGE_FORMAT_MAX: u64 = 1;
+/// A short message has half of the MAC, which is the least that RFC 2104 recommends.
+const SHORT_MAC_BYTES: usize = 16;
 /// The secret is stretched, so that a captured message is of little use for guessing a weak one.
 const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
 const PBKDF2_SALT: &[u8] = b"lockgate: messages between nodes";
@@ -105,6 +108,16 @@ impl SigningKey {
         parse_envelope(fields).ok_or(SignatureError::InvalidMac)
     }
 
+    /// Appends the MAC of a short message. Its first byte tells it from the list that [`Self::sign`] authenticates.
+    pub(super) fn sign_short(&self, message: &[u8]) -> Vec<u8> {
+        [message, &hmac::sign(&self.hmac_key(), message).as_ref()[..SHORT_MAC_BYTES]].concat()
+    }
+
+    fn verify_short<'a>(&self, signed: &'a [u8]) -> Option<&'a [u8]> {
+        let (message, _) = signed.split_last_chunk::<SHORT_MAC_BYTES>()?;
+        bool::from(self.sign_short(message).ct_eq(signed)).then_some(message)
+    }
+
     fn mac(&self, fields: &[&[u8]]) -> hmac::Tag {
         hmac::sign(&self.hmac_key(), &encode_resp_array(fields))
     }
@@ -123,6 +136,10 @@ pub(super) struct SigningKeys {
 }
 
 impl SigningKeys {
+    pub fn verify_short<'a>(&self, signed: &'a [u8]) -> Option<&'a [u8]> {
+        self.current.verify_short(signed).or_else(|| self.previous.as_ref()?.verify_short(signed))
+    }
+
     pub fn sign(&self, envelope: &MessageEnvelope<'_>) -> Vec<u8> {
         let message = self.current.sign(envelope);
         let Some(previous) = &self.previous else { return message };

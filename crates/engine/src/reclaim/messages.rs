@@ -68,10 +68,13 @@ impl ReclaimPeers {
         self.wait_queues.is_closing()
     }
 
-    /// The live peers that know reclaim.
+    /// The live peers that know reclaim, and share this node's database.
     pub fn reclaiming_peers(&self) -> Vec<Arc<str>> {
         let (mut reachable, _) = self.rpc.split_by_reachability(&[]);
-        reachable.retain(|id| self.format_of(id) >= 2);
+        let (roster, me) = (self.membership.roster(), self.membership.local_node());
+        reachable.retain(|id| {
+            roster.peers().get(id).is_some_and(|peer| peer.format_version >= 2 && me.shares_database_with(peer))
+        });
         reachable
     }
 

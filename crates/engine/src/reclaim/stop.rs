@@ -105,7 +105,8 @@ impl OrderlyStop<'_> {
     /// Returns whether every lease has a stored name. Without leases, only a peer has a use for the ledger.
     async fn store_all_names(&self, has_leases: bool, deadline: Instant) -> bool {
         let Reclaimer { store, membership, names, .. } = self.reclaimer;
-        let has_successor = membership.roster().peers().values().any(|peer| peer.format_version >= TAKEOVER_FORMAT);
+        let has_successor =
+            membership.roster().peers_of_database().any(|(_, peer)| peer.format_version >= TAKEOVER_FORMAT);
         let detail = if has_successor { ListDetail::Histories } else { ListDetail::AllLeases };
         let are_stored = !has_leases
             || timeout_at(deadline, names.store_all(detail))

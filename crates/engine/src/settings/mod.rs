@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lockgate_core::detect::TokenForm;
-use lockgate_core::domain::{LockKey, ReplicaRequirement, WallClock};
+use lockgate_core::domain::{Db, LockKey, ReplicaRequirement, WallClock};
 use lockgate_core::locks::QueueSettings;
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::reclaim::RecordRules;
@@ -111,6 +111,8 @@ pub struct LockSettings {
     pub claim_timeout_ms: u64,
     pub lock_keys: ReloadableRules,
     pub user_limits: UserLimits,
+    /// The database in the upstream's URL.
+    pub url_db: Db,
     /// The interval between heartbeats to the peers and the upstream.
     pub heartbeat_ms: u64,
     /// A peer that is silent for this long is declared dead.
@@ -169,6 +171,7 @@ impl Default for LockSettings {
             claim_timeout_ms: 1000,
             lock_keys: ReloadableRules::default(),
             user_limits: UserLimits::default(),
+            url_db: 0,
             heartbeat_ms: 1000,
             node_timeout_ms: 3000,
             advertised_address: String::new(),

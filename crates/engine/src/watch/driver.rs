@@ -27,7 +27,7 @@ use lockgate_upstream::servers::breaker::BreakerState;
 
 use super::events::EventPublisher;
 use super::link::{NodeWatchLink, WatchReply, retry_time_after_error};
-use super::node_messages::NodeMessenger;
+use super::node_messages::{NodeMessenger, SHORT_MESSAGE_CHANNEL};
 use super::probes::ServerProbes;
 use super::tracking::KeyTracking;
 use super::wakeups::{Wakeup, wakeups};
@@ -289,13 +289,26 @@ impl WatchLinkDriver {
                 // All keys are invalidated by a flush or by a full sync from another master, so check for a failover.
                 self.users.probes.check_master_role(&mut connection.link);
             }
-            WatchEvent::Message { payload, .. } => self.on_node_message(connection, &payload),
+            WatchEvent::Message { channel, payload } => self.on_node_message(connection, &channel, &payload),
         }
     }
 
-    fn on_node_message(&mut self, WatchConnection { link, router, .. }: &mut WatchConnection<'_>, message: &[u8]) {
-        match self.membership.on_message(message, self.clock.now()) {
+    fn on_node_message(
+        &mut self,
+        WatchConnection { link, router, .. }: &mut WatchConnection<'_>,
+        channel: &[u8],
+        message: &[u8],
+    ) {
+        let action = match channel {
+            SHORT_MESSAGE_CHANNEL => self.membership.on_short_message(message, self.clock.now()),
+            _ => self.membership.on_message(message, self.clock.now()),
+        };
+        match action {
             NodeMessageAction::None => {}
+            NodeMessageAction::Announce => self.membership.request_heartbeat(),
+            NodeMessageAction::RequestAnnouncement { digest } => {
+                self.users.node_messages.request_announcement(link, digest)
+            }
             NodeMessageAction::Introduce(recipient) => self.users.node_messages.introduce(link, recipient),
             NodeMessageAction::Rpc { from, body } => {
                 return self.users.node_messages.on_rpc_message(from, body, router);

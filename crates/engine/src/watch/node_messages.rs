@@ -14,11 +14,14 @@ use crate::clock::Clock;
 use crate::detection::DetectionTable;
 use crate::local_status::LocalStatus;
 use crate::peers::{
-    Membership, PeerIntroduction, PeerRpc, PeerRpcHandler, PendingIntroductions, RpcMessage, RpcOrigin,
+    Membership, PeerIntroduction, PeerRpc, PeerRpcHandler, PendingIntroductions, RpcMessage, RpcOrigin, ShortMessage,
 };
 
 /// The channel for announcements, heartbeats and one-way requests to all peers.
 const NODE_BROADCAST_CHANNEL: &[u8] = b"lockgate:nodes";
+/// The channel for short messages, which earlier formats would take for forged ones. It is named like the channel of a node without an
+/// ID, so that an ACL which allows the nodes' channels allows this one too.
+pub const SHORT_MESSAGE_CHANNEL: &[u8] = b"lockgate:node:";
 
 /// The channel for introductions and RPC messages to `node`.
 fn node_channel_name(node: &str) -> Vec<u8> {
@@ -82,7 +85,7 @@ impl NodeMessenger {
             self.introductions = PendingIntroductions::default();
             self.membership.roster().begin_subscription(self.clock.now_unix_us());
             link.subscribe(
-                &[NODE_BROADCAST_CHANNEL, &node_channel_name(&self.membership.local_node().id)],
+                &[NODE_BROADCAST_CHANNEL, SHORT_MESSAGE_CHANNEL, &node_channel_name(&self.membership.local_node().id)],
                 WatchReply::Subscription,
             );
             self.publish_presence(link, "alive");
@@ -99,10 +102,21 @@ impl NodeMessenger {
 
     /// Publishes a heartbeat if one is needed, and restarts the heartbeat interval either way.
     pub fn send_heartbeat(&mut self, link: &mut NodeWatchLink) {
-        self.last_heartbeat_at = self.clock.now();
-        if self.needs_heartbeats() {
-            self.publish_presence(link, "alive");
+        let now = self.clock.now();
+        self.last_heartbeat_at = now;
+        if !self.needs_heartbeats() {
+            return;
         }
+        let may_be_short = !self.introductions.has_recipient(None);
+        match may_be_short.then(|| self.membership.short_heartbeat(self.status.announce(now), now)).flatten() {
+            Some(message) => link.send(&[b"PUBLISH", SHORT_MESSAGE_CHANNEL, &message], WatchReply::Published),
+            None => self.publish_presence(link, "alive"),
+        }
+    }
+
+    pub fn request_announcement(&self, link: &mut NodeWatchLink, digest: u64) {
+        let message = self.membership.sign_short(ShortMessage::AnnouncementRequest { digest });
+        link.send(&[b"PUBLISH", SHORT_MESSAGE_CHANNEL, &message], WatchReply::Published);
     }
 
     /// A lone node keeps the request, because a peer that it has yet to meet may already have its earlier status.
