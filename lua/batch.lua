@@ -5,8 +5,9 @@
 --   owner's length if the call waits; empty for R, or if the last one applies), and then for each call
 --   A, an acquire: head, lease in ms, tail     S, a SET NX: value, lease     R, a release: owner, terms
 --   F is like A, for an acquire that is skipped unless the call before it has got a lock that was free
+--   K is like R, for a hold that the node knows: its value, with the terms in the call's line. Comparing costs less than parsing.
 -- Returns: an array with the reply of each call, or {'skipped'}. An error ends only its own call.
-local FOLLOWER, RELEASE, SET_NX = ('FRS'):byte(1, 3)
+local FOLLOWER, KNOWN_RELEASE, RELEASE, SET_NX = ('FKRS'):byte(1, 4)
 -- Locals are faster than globals in the loop.
 local keys, args, redis_pcall = KEYS, ARGV, redis.pcall
 local floor, context, letters = args[1], args[2], args[3]
@@ -27,31 +28,32 @@ local function check_memory(call)
   if probe and probe.err and probe.err:sub(1, 4) == 'OOM ' then oom_error = probe end
 end
 
-local ahead_us, clock_estimate = context:match('^(%d+)\31(%d*)')
-local time = clock_estimate == '' and redis_pcall('TIME')
-local now_us = time and not time.err and time[1] * 1000000 + time[2]
-
--- Raises the counter by `wanted` fences and returns the first. Returns nil, with the counter as it was, if it is ahead of the clock,
+-- Raises the counter by `wanted` fences and returns the first and the last. Returns nil, with the counter as it was, if it is ahead of the clock,
 -- unusable, or of another epoch, which lib/fence.lua deals with.
 local function reserve_fences(wanted)
-  if time and time.err then return nil end
-  local first = math.max((now_us or clock_estimate) + ahead_us, floor)
-  local low = (first + wanted - 1) % 100000000
-  local last = redis_pcall('SET', counter, string.format('%d%08d', (first + wanted - 1 - low) / 100000000, low), 'GET')
+  local ahead_us, clock_estimate = context:match('^(%d+)\31(%d*)')
+  local time = clock_estimate == '' and redis_pcall('TIME') or {0, clock_estimate}
+  if time.err then return nil end
+  local first = math.max(time[1] * 1000000 + time[2] + ahead_us, floor)
+  local highest = first + wanted - 1
+  local low = highest % 100000000
+  local last = redis_pcall('SET', counter, string.format('%d%08d', (highest - low) / 100000000, low), 'GET')
   if type(last) == 'table' then return nil end
   local is_known = last and #last == 16 and last >= (args.terms or ''):sub(1, 16)
-  if (tonumber(last or 0) or 0) < first and (is_known or not require('lib.epoch').check(last, args)) then return first end
+  if (tonumber(last or 0) or 0) < first and (is_known or not require('lib.epoch').check(last, args)) then return first, highest end
   if last then redis_pcall('SET', counter, last) else redis_pcall('DEL', counter) end
 end
 
 -- The next reserved fence. Formatting a number is slow, so the text of all but its last digit is kept.
-local fence, tens, tens_text, digits
+local fence, highest_reserved, tens, tens_text, digits
 
 -- The next three functions serve a lock without a queue. They return nil if the call needs lib/batch_call.lua.
 local function acquire_free(call, head, lease_ms, tail)
   -- A refused call writes nothing, so fences are reserved only once a lock is known to be free.
-  fence = fence or (redis_pcall('EXISTS', keys[call]) == 0 and reserve_fences(count - call + 1))
-  if not fence then return nil end
+  if not fence then
+    if redis_pcall('EXISTS', keys[call]) == 0 then fence, highest_reserved = reserve_fences(count - call + 1) end
+    if not fence then return nil end
+  end
   local digit = fence % 10
   if tens ~= fence - digit then
     tens = fence - digit
@@ -99,7 +101,11 @@ for call = 1, count do
   local kind = replies[call]
   local queues = has_no_queues and 0 or redis_pcall('EXISTS', keys[count + call])
   local reply
-  if kind == RELEASE then
+  if kind == KNOWN_RELEASE then
+    if not is_memory_checked then check_memory(call) end
+    local key, value = keys[call], args[at]
+    reply = queues == 0 and redis_pcall('GET', key) == value and redis_pcall('DEL', key) == 1 and value
+  elseif kind == RELEASE then
     if not is_memory_checked then check_memory(call) end
     reply = queues == 0 and release_own(keys[call], args[at], args[at + 1])
   elseif kind == FOLLOWER and type(replies[call - 1]) ~= 'number' then
@@ -120,7 +126,9 @@ for call = 1, count do
   end
   replies[call] = reply
   has_changed = has_changed or (reply ~= 0 and reply ~= -1 and (type(reply) ~= 'table' or not (reply[1] == 'held' or reply.err)))
-  at = at + ((kind == RELEASE or kind == SET_NX) and 2 or 3)
+  at = at + (kind == KNOWN_RELEASE and 1 or (kind == RELEASE or kind == SET_NX) and 2 or 3)
 end
 replies.needs_number = has_changed
+-- The counter is still at the highest reserved fence, so that is the number of the whole batch.
+replies.number = has_changed and fence and highest_reserved
 return replies

@@ -22,7 +22,8 @@ end
 local is_unchanged
 if type(reply) == 'table' then
   if reply.err then return reply end
-  -- A script whose reply has one element for each key says itself whether it needs a number.
+  -- A script whose reply has one element for each key says itself whether it has a number, or needs one.
+  if reply.number then return {reply.number, reply} end
   local needs_number, status = reply.needs_number, reply[1]
   if needs_number == nil then
     needs_number = not (status == 'held' or status == 0 or status == 'in the way' or status == 'no lock' or status == nil)

@@ -23,7 +23,7 @@ CONNECTIONS = (20, 64)
 # Each of the two nodes has one batch in flight while it fills the next.
 BATCHES_IN_PROGRESS = 4
 WARM_UP_LOCKS = 200
-RATIOS_MAX = {(LIBRARY, "20"): 1.3, (NATIVE, "20"): 1.5, (NATIVE, "64"): 1.0}
+RATIOS_MAX = {(LIBRARY, "20"): 1.3, (NATIVE, "20"): 1.6, (NATIVE, "64"): 1.6}
 HEAD = ("", *(title for connections in CONNECTIONS for title in (f"{connections} connections", "÷ directly")))
 
 

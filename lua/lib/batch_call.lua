@@ -16,10 +16,12 @@ local function run(keys, args, call, at, oom_error)
   local letter = letters:sub(call, call)
   local lock = Lock.open(keys[call], keys[#keys], keys[#letters + call], floor, context)
   lock.oom_error = oom_error
-  if letter == 'R' then
+  if letter == 'R' or letter == 'K' then
+    local owner, terms = args[at], args[at + 1]
+    if letter == 'K' then owner, terms = require('lib.value').parse(owner).owner, position_of(position_lines, call) end
     local value = redis.pcall('GET', lock.key)
     if type(value) == 'table' then return value end
-    return require('lib.release').run(lock, args[at], args[at + 1], value, {})
+    return require('lib.release').run(lock, owner, terms, value, {})
   end
   local position = position_of(position_lines, call)
   if letter == 'S' then return require('lib.set_nx').run(lock, {value = args[at], lease = args[at + 1], position = position}) end

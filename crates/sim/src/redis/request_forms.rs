@@ -51,7 +51,7 @@ impl RequestForms {
             let is_used = match form {
                 RequestForm::WaitingAcquireInBatch => lines.windows(2).any(|end| end == b"\x1f\n"),
                 RequestForm::AcquireBehindBlockingCall => letters.contains(&b'F'),
-                RequestForm::ReleaseInBatch => letters.contains(&b'R'),
+                RequestForm::ReleaseInBatch => letters.contains(&b'R') || letters.contains(&b'K'),
                 RequestForm::SetNxInBatch => letters.contains(&b'S'),
                 RequestForm::PlainSetNx => matches!(latest[..], [.., "SET NX", "INCR"]),
                 RequestForm::BrieflyReadRelease => matches!(latest[..], ["EVAL", "INCR", "EXISTS"]),

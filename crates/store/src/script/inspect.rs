@@ -1,5 +1,7 @@
 //! Recognizes lock scripts in the commands that a test sees on the wire.
 
+use lockgate_core::value::owner_of;
+
 use super::{BATCH, RECLAIM, RELEASE, RENEW, Script, TRANSFER};
 
 /// Returns the owner (`None` for `LOCK.FORCE`) and fence of each release of `key` in a release or batch command.
@@ -18,8 +20,10 @@ pub fn releases_in_command<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a
         return vec![release(argv[args_start + 2], argv[args_start + 3])];
     }
     let (mut index, mut releases) = (args_start + 4, Vec::new());
-    for (kind, lock) in argv[args_start + 2].iter().zip(&argv[3..]) {
+    let lines = argv[args_start + 3].split(|byte| *byte == b'\n');
+    for ((kind, lock), line) in argv[args_start + 2].iter().zip(&argv[3..]).zip(lines) {
         let (found, arg_count) = match kind {
+            b'K' => (Some(release(owner_of(argv[index]), line)), 1),
             b'R' => (Some(release(argv[index], argv[index + 1])), 2),
             b'S' => (None, 2),
             _ => (None, 3),

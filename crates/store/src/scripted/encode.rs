@@ -9,6 +9,7 @@ use crate::fences::FenceAllocator;
 use crate::group::{GroupArgs, group_keys};
 use crate::import::ImportedLock;
 use crate::lease::Lease;
+use crate::lease_registry::LeaseRegistry;
 use crate::script::{self, FieldWriter, Script, ScriptArgs};
 use crate::transition::*;
 use lockgate_core::domain::{CallId, Fence, LockKey, PriorityLevel};
@@ -16,7 +17,7 @@ use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::rank::{self, PriorityRankParts, WaiterRank};
 use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, RankInput, ValueSpec};
 use lockgate_core::mode::{LockMode, admissible_prefix};
-use lockgate_core::value::{NewValue, mode_of, owner_of};
+use lockgate_core::value::{LockValue, NewValue, mode_of, owner_of};
 use lockgate_upstream::capabilities::{Capabilities, Capability};
 use lockgate_upstream::link::MovePolicy;
 
@@ -135,7 +136,14 @@ impl ScriptEncoder {
     }
 
     /// Encodes `calls`, which must not be empty, for `lua/batch.lua`.
-    pub fn encode_batch(&self, calls: &[BatchScriptCall<'_>], context: ScriptContext) -> ScriptArgs {
+    pub fn encode_batch(
+        &self,
+        calls: &[BatchScriptCall<'_>],
+        context: ScriptContext,
+        leases: &LeaseRegistry,
+    ) -> ScriptArgs {
+        let released: Vec<_> = calls.iter().map(|call| released_value(call, leases)).collect();
+        let calls_with_values = || calls.iter().zip(released.iter().map(Option::as_deref));
         let mut args = ScriptArgs::with_capacity(2 * calls.len() + 1, BUFFER_BYTES_PER_LOCK_CALL * (calls.len() + 1));
         for call in calls {
             args.push(&call.key.name);
@@ -147,12 +155,13 @@ impl ScriptEncoder {
         }
         args.push(&self.key_layout().fence_counter_key(calls[0].key));
         self.push_script_context(&mut args, context, false);
-        args.push_with(|out| out.extend(calls.iter().map(letter_of)));
-        args.push_with(|out| write_batch_lines(out, calls));
-        for &BatchScriptCall { operation, is_rule_key, .. } in calls {
-            match operation {
-                BatchOperation::Acquire(attempt) => self.push_value_and_lease(&mut args, attempt, context),
-                BatchOperation::Release(owner, fence) => {
+        args.push_with(|out| out.extend(calls_with_values().map(letter_of)));
+        args.push_with(|out| write_batch_lines(out, calls_with_values()));
+        for (&BatchScriptCall { operation, is_rule_key, .. }, released) in calls_with_values() {
+            match (operation, released) {
+                (BatchOperation::Acquire(attempt), _) => self.push_value_and_lease(&mut args, attempt, context),
+                (BatchOperation::Release(..), Some(value)) => _ = args.push(value),
+                (BatchOperation::Release(owner, fence), None) => {
                     push_release_conditions(&mut args, (owner, fence), is_rule_key)
                 }
             }
@@ -307,20 +316,37 @@ pub(crate) fn read_holder_script(key: &LockKey, mode: ReadMode, layout: KeyLayou
     }
 }
 
-fn letter_of(call: &BatchScriptCall<'_>) -> u8 {
+/// The value of the hold that `call` releases, if this node has its lease. The key may have another value by now.
+#[inline]
+fn released_value(call: &BatchScriptCall<'_>, leases: &LeaseRegistry) -> Option<Box<[u8]>> {
+    let BatchOperation::Release(Some(owner), fence) = call.operation else { return None };
+    leases.read_lease(call.key.cached_hash(), call.key.db, &call.key.name, |value| {
+        let hold = LockValue::parse(value)?;
+        (hold.owner == owner && !hold.is_claim && fence.is_none_or(|fence| fence == hold.fence)).then(|| value.into())
+    })?
+}
+
+/// A call of a batch, with its [`released_value`].
+type CallWithValue<'a> = (&'a BatchScriptCall<'a>, Option<&'a [u8]>);
+
+fn letter_of((call, released): CallWithValue<'_>) -> u8 {
     match call.operation {
         BatchOperation::Acquire(attempt) if attempt.value_spec.is_set_nx() => b'S',
         BatchOperation::Acquire(_) if call.needs_previous_grant => b'F',
         BatchOperation::Acquire(_) => b'A',
+        BatchOperation::Release(..) if released.is_some() => b'K',
         BatchOperation::Release(..) => b'R',
     }
 }
 
 /// Writes one line for each call of a batch, with what the script reads only if the call is contended.
-fn write_batch_lines(out: &mut Vec<u8>, calls: &[BatchScriptCall<'_>]) {
+fn write_batch_lines<'a>(out: &mut Vec<u8>, calls: impl Iterator<Item = CallWithValue<'a>>) {
     let mut previous = None;
-    for call in calls {
-        if let BatchOperation::Acquire(attempt) = call.operation {
+    for (call, released) in calls {
+        if let (BatchOperation::Release(owner, fence), Some(_)) = (call.operation, released) {
+            write_release_terms(out, (owner, fence), call.is_rule_key);
+            previous = None;
+        } else if let BatchOperation::Acquire(attempt) = call.operation {
             let position = newcomer_position(attempt, call.is_rule_key);
             if position.is_none() || position != previous {
                 write_rank(out, attempt, call.is_rule_key);

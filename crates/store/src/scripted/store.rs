@@ -215,7 +215,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
                 return Err(CallError::Unavailable("a key of the batch is frozen".into()).into());
             }
             let context = ScriptContext { min_trusted_fence: conditions.min_trusted_fence, ..context };
-            Ok((&*script::BATCH, self.encoder.encode_batch(calls, context)))
+            Ok((&*script::BATCH, self.encoder.encode_batch(calls, context, &self.runner.leases)))
         };
         let outcome = self.runner.run_admitted(self.caller, (calls[0].key, Access::Grant), encode).await;
         if !abandoned.is_empty() {
@@ -335,7 +335,8 @@ impl<C: Caller> ScriptedStore<'_, C> {
         })
     }
 
-    /// Runs each call of a batch again that has met a group. A session has only one call in flight on a key, so none is overtaken.
+    /// Runs each call of a batch again that has met a group. A session's calls in flight on one key are one, or only `SET NX` calls, so
+    /// none is overtaken by a call that depends on it.
     async fn repeat_calls_on_groups(
         &self,
         calls: &[BatchScriptCall<'_>],
