@@ -11,7 +11,7 @@ from pathlib import Path
 
 from comparison import driver
 from lock_figures.report import verdict_table
-from scale_figures import capacity, growth, report
+from scale_figures import capacity, growth, idle_nodes, report
 from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
 
@@ -23,6 +23,7 @@ def main() -> int:
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     output = parser.add_mutually_exclusive_group()
     output.add_argument("--quick", action="store_true", help="only a contended key with more and more nodes")
+    output.add_argument("--idle", action="store_true", help="only more and more idle nodes")
     output.add_argument("--docs", action="store_true", help="write the tables into the documentation")
     options = parser.parse_args()
     binary = options.lockgate.resolve()
@@ -36,8 +37,10 @@ def main() -> int:
         if options.quick:
             found = growth.measure(binary, growth.CONTENDED)
             text = f"{verdict_table([report.contention_verdict(found)])}\n\n{report.growth_table(found)}"
+        elif options.idle:
+            text = report.idle_table(idle_nodes.measure(binary))
         else:
-            text = report.markdown(machine.describe(ROOT), capacity.measure(binary), growth.measure(binary, None))
+            text = report.markdown(machine.describe(ROOT), capacity.measure(binary), growth.measure(binary, None), idle_nodes.measure(binary))
     except KeyboardInterrupt:
         return 130
     except (servers.StartFailed, OSError) as failed:

@@ -12,8 +12,9 @@ from .rounds import Comparison, Route
 BEGIN = "<!-- fair: begin (written by bench/run fair; text outside these two marks is kept) -->"
 END = "<!-- fair: end -->"
 
-# "About half" and "as fast" leave room for the noise between two runs.
-MIN_RATE_RATIO = 0.45
+MIN_RATE_RATIO = 0.85
+MAX_WAIT_RATIO = 0.5
+# "As fast" leaves room for the noise between two runs.
 MAX_GET_RATIO = 1.5
 GET_P99_NOISE_S = 0.005
 MIN_JAINS_INDEX = 0.95
@@ -84,7 +85,7 @@ def _short_holds(result: Comparison) -> Row:
     wait = Figure(result, "short", "longest_wait_s")
     return (
         rate.pair(), rate.ratio(lambda ratio: ratio >= (MIN_RLOCK_RATE_RATIO if is_rlock else MIN_RATE_RATIO)),
-        wait.pair(1000), wait.ratio(lambda ratio: ratio <= MAX_RLOCK_WAIT_RATIO or not is_rlock),
+        wait.pair(1000), wait.ratio(lambda ratio: result.library.has_own_queue or ratio <= (MAX_RLOCK_WAIT_RATIO if is_rlock else MAX_WAIT_RATIO)),
     )
 
 

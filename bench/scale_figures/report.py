@@ -8,6 +8,7 @@ from side_by_side.targets import Verdict
 from .capacity import Capacity
 from .deployment import Cost
 from .growth import CONTENDED, Point
+from .idle_nodes import IdleCost
 
 BEGIN = "<!-- sizing: begin (written by bench/run scale; text outside these two marks is kept) -->"
 END = "<!-- sizing: end -->"
@@ -51,7 +52,14 @@ def growth_table(growth: dict[str, list[Point]]) -> str:
     return table("Growth, measured", head, [_growth_row(name, point, points[0]) for name, points in growth.items() for point in points])
 
 
-def markdown(about: dict[str, str], capacities: tuple[Capacity, Capacity], growth: dict[str, list[Point]]) -> str:
+def idle_table(costs: list[IdleCost]) -> str:
+    rows: list[tuple[str, ...]] = [
+        (str(cost.nodes), f"{cost.output_bytes_per_s / 1000:,.0f}", f"{100 * cost.redis_cores:.1f}", f"{100 * cost.cores_per_node:.2f}") for cost in costs
+    ]
+    return table("Idle nodes, measured", ("nodes", "Redis' output, KB/s", "Redis, % of a core", "each node, % of a core"), rows)
+
+
+def markdown(about: dict[str, str], capacities: tuple[Capacity, Capacity], growth: dict[str, list[Point]], idle: list[IdleCost]) -> str:
     server, cluster = capacities
     costs = [
         _cost_row(f"{name}, {load}", cost)
@@ -65,8 +73,10 @@ def markdown(about: dict[str, str], capacities: tuple[Capacity, Capacity], growt
             Verdict.at_most("pipelined acquire, cluster ÷ one server: Lockgate", 1.5, cluster.pipelined.nodes_us / server.pipelined.nodes_us),
             Verdict.at_most("the same in Redis", 1.5, cluster.pipelined.masters_us / server.pipelined.masters_us),
             contention_verdict(growth),
+            Verdict.at_most(f"Redis' output to {idle[-1].nodes} idle nodes, MB/s", 1, idle[-1].output_bytes_per_s / 1e6),
         ]),
         table("Cost of an operation, measured", ("", "operations/s", "Lockgate, µs", "Redis, µs", "p95 of a pair, ms"), costs),
         table("Lockgate's cores / upstream, extrapolated", ("operations/s", "one call at a time", "pipelined"), needs),
         growth_table(growth),
+        idle_table(idle),
     ])

@@ -443,7 +443,7 @@ fn nonsense_on_the_nodes_channels_changes_nothing() {
     hold(&server, "k");
     let mut bob = enqueue(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
     for message in &odd {
-        for channel in ["lockgate:nodes", "lockgate:node:b"] {
+        for channel in ["lockgate:nodes", "lockgate:node:", "lockgate:node:b"] {
             assert!(direct.call(&["PUBLISH", channel, message]).starts_with(b":"));
         }
     }
@@ -492,14 +492,48 @@ fn no_client_publishes_on_lockgates_own_channels() {
 }
 
 #[test]
+fn idle_nodes_stay_peers_by_short_heartbeats() {
+    let server = RedisServer::start();
+    let (a, _b) = (node(&server, "a"), lockgate(&server, "b"));
+    await_names(&a, &["a", "b"]);
+    let mut tape = server.wire();
+    tape.ask_line("SUBSCRIBE lockgate:nodes lockgate:node:");
+    tape.frames(2);
+    // This many take longer than the nodes' timeout.
+    let mut short_in_a_row = 0;
+    eventually("no whole heartbeat is sent", || {
+        short_in_a_row = if tape.frame().len() < 100 { short_in_a_row + 1 } else { 0 };
+        (short_in_a_row == 30).then_some(())
+    });
+    await_names(&a, &["a", "b"]);
+}
+
+#[test]
+fn health_warns_of_more_than_200_nodes() {
+    let server = RedisServer::start();
+    let node = Lockgate::for_server_with(&server, "nodes.timeout = '10m'\n");
+    let mut client = node.wire();
+    let mut add_nodes = |numbers: std::ops::Range<usize>| {
+        let total = numbers.end + 1;
+        let mut peers: Vec<_> = numbers.map(|number| FakeNode::new(&server, &format!("n{number}"), 1)).collect();
+        eventually("the node knows them all", || {
+            std::thread::scope(|scope| peers.iter_mut().for_each(|peer| _ = scope.spawn(|| peer.send_heartbeat())));
+            (client.run("LOCK.NODES").items().len() == total).then_some(())
+        });
+        String::from_utf8_lossy(&client.call(&["LOCK.HEALTH"])).contains(&format!("{total} nodes share this upstream"))
+    };
+    assert_eq!([add_nodes(0..199), add_nodes(199..200)], [false, true]);
+}
+
+#[test]
 fn replayed_node_messages_are_harmless() {
     let server = RedisServer::start();
     let (a, b) = (node(&server, "a"), lockgate(&server, "b"));
     await_names(&a, &["a", "b"]);
     hold(&server, "k");
     let mut tape = server.wire();
-    tape.ask_line("SUBSCRIBE lockgate:nodes lockgate:node:a lockgate:node:b");
-    tape.frames(2);
+    tape.ask_line("SUBSCRIBE lockgate:nodes lockgate:node: lockgate:node:a lockgate:node:b");
+    tape.frames(3);
     let mut bob = enqueue(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
     assert_eq!(a.run("LOCK.CANCEL k bob"), LockReply::Integer(1));
     assert_eq!(bob.reply(), Reply::Nil);

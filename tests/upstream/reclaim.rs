@@ -9,6 +9,7 @@ mod client;
 mod cold_start;
 mod collections;
 mod commands;
+mod databases;
 mod deployment;
 mod ended_locks;
 mod healthy_moves;

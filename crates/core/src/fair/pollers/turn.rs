@@ -2,7 +2,8 @@
 //!
 //! Strict order leaves the lock free for about half a sleep at each hand-over. That is affordable after a long hold, and for pollers that
 //! do not sleep. Between short holds it would halve the rate at which a crowd is served, and clients would run out of retries. There
-//! the lock is kept only from those who came much later, such as a client that asks again right after its release.
+//! the lock is kept only from those who came much later, such as a client that asks again right after its release, and only within a
+//! [lenient allowance](Allowance::lenient).
 //!
 //! A client that backs off sleeps longest when it is first in line, and usually has a deadline. Waiting for it would make the others miss
 //! theirs, so the lock is kept for it only after a hold that is longer than its sleep, or has earned the whole budget.

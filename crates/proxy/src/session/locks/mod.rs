@@ -207,7 +207,13 @@ impl LockClient {
         client.info().count_commands(ExecutionPath::Serial, 1);
         let is_followed = pipelined.expects_later_command(slot);
         let is_closed = open.batch.is_closed();
-        open.reply_targets.push(pipelined.begin_call(callers, (key_hash, slot), set_nx.is_some(), wait_mode, &open.pipeline_position));
+        open.reply_targets.push(pipelined.begin_call(
+            callers,
+            (key_hash, slot),
+            set_nx.is_some(),
+            wait_mode,
+            &open.pipeline_position,
+        ));
         open.defer_or_send(link, pipelined, is_followed);
         if is_closed {
             // A call without a script has been answered by now, or continues as a future that needs the session's waker.
