@@ -337,6 +337,10 @@ fn a_write_that_is_in_flight_while_its_slot_is_recovered_is_kept_or_not_acknowle
     assert_eq!(set_nx(&mut deployment.client(1), &released, &token(1)).text(), "OK");
     deployment.upstream.cluster().begin_migration(&extended, FAILING);
     run_on(&deployment, FAILING, "CLUSTER SAVECONFIG");
+    // A new key is redirected, so its reply comes after the round for the move. That round would wait for the pause, and hold up the writes.
+    for (node, mut client) in deployment.clients().into_iter().enumerate() {
+        assert_eq!(set_nx(&mut client, &format!("{extended}:new-{node}"), "token").text(), "OK");
+    }
     let mut source = deployment.upstream.cluster().servers[HEALTHY].side_wire();
     source.run("CLIENT PAUSE 60000 WRITE");
     let [mut extender, mut releaser] = [1, 0].map(|node| deployment.nodes[node].wire());
