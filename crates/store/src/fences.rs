@@ -176,7 +176,7 @@ impl FenceAllocator {
         }
         self.raise_max_seen_fence(fence);
         let ahead_us = fence.saturating_sub(now_us);
-        // Otherwise each of this node's own fences would add the lag to the offset, and each rise is announced to all peers.
+        // Without this margin, each of this node's own fences would add the lag to the offset, and each rise is announced to all peers.
         let is_further_ahead = ahead_us > self.failover_offset_us() + MAX_ESTIMATE_LAG_US;
         if is_further_ahead && (MAX_CLOCK_SKEW_US..MAX_FENCE / 4).contains(&ahead_us) {
             self.failover_offset_us.fetch_max(ahead_us, Ordering::Relaxed);

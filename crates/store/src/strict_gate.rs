@@ -18,7 +18,7 @@ pub struct StrictGate {
     origin: Instant,
     is_cluster: bool,
     state: Mutex<StrictState>,
-    /// Copies from `state`, which spare lock calls the mutex.
+    /// This field and the next are derived from `state`, so that most lock calls need not take the mutex.
     full_permit_until: AtomicU64,
     may_have_guard: AtomicBool,
     pub changed: Notify,

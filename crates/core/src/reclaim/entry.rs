@@ -73,7 +73,7 @@ pub(super) struct Entry {
     pub is_outranked: bool,
     /// When the present hold was first recorded, in the ticks of `naming`.
     pub held_since: u16,
-    /// The present hold has been given to a list of stored names.
+    /// The name of the present hold has been passed to a list of stored names.
     pub is_named: bool,
     /// The entry is in the ledger's queue of leases without a name.
     pub awaits_name: bool,

@@ -1,4 +1,4 @@
-//! Enters the records into a ledger that a stopping node of format 4 sends in its message `records`.
+//! A stopping node of format 4 sends its ledger in the message `records`. This module enters those records into this node's ledger.
 
 use super::entry::Role;
 use super::ledger::Ledger;
@@ -11,7 +11,7 @@ pub const INHERITANCE_FIELDS: usize = 3;
 
 const ROLE_ABSENT: u64 = 0;
 const ROLE_LOCK: u64 = 2;
-/// In the order of their numbers.
+/// Indexed by the number that a record has for the reason.
 const REASONS: [Unprotected; 5] =
     [Unprotected::Memory, Unprotected::Size, Unprotected::Type, Unprotected::Rule, Unprotected::Unreadable];
 

@@ -9,15 +9,15 @@ use crate::domain::{LockKey, MonotonicTime};
 use crate::value::MAX_FENCE;
 
 /// A lease with less time left may have run out when the successor reads it.
-const ENDING_MS: u64 = 1000;
+const ENDING_SOON_MS: u64 = 1000;
 
-/// The numbers are stored.
+/// A key's state in the ledger of the node that stops. The discriminants are stored in chunks, so they must not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LastState {
     Ended = 0,
     Unclaimed = 1,
     Lock = 2,
-    /// It is a lock only if a peer has extended that hold.
+    /// The lease has run out. The key is still a lock only if a peer has extended that hold.
     Expired = 3,
 }
 
@@ -90,23 +90,24 @@ impl KeyHistory {
 }
 
 fn is_ending(entry: &Entry, now: MonotonicTime) -> bool {
-    entry.is_lease() && entry.until <= now.plus_ms(ENDING_MS)
+    entry.is_lease() && entry.until <= now.plus_ms(ENDING_SOON_MS)
 }
 
-/// Whether the lease was shortened and is about to run out. That counts as a release, because older data has the longer one.
+/// Whether the lease was shortened and is about to run out. That counts as a release, because a master with older data still has the longer
+/// lease.
 fn ends_early(entry: &Entry, now: MonotonicTime) -> bool {
-    is_ending(entry, now) && !entry.is_outranked && entry.keep_until() > entry.until.max(now).plus_ms(ENDING_MS)
+    is_ending(entry, now) && !entry.is_outranked && entry.keep_until() > entry.until.max(now).plus_ms(ENDING_SOON_MS)
 }
 
 impl Ledger {
-    /// Keeps the ends that another node knew. With `has_ended`, its last state of the key is among them.
+    /// Records which holds of `key` another node knew to have ended. With `has_ended`, that node's last state of the key has ended too.
     pub fn inherit_history(&mut self, key: &LockKey, history: &KeyHistory, has_ended: bool, now: MonotonicTime) {
         let absent_at = if has_ended { history.number } else { history.absent_at };
         if absent_at > 0 {
             let record = Record { number: absent_at, position: 0, state: KeyState::Absent, origin: Origin::Write };
             self.record(key, record, now);
         }
-        // A lease that is yet to be read may have been longer once, or follow a hold that was released.
+        // The history also matters for a lease that has yet to be read: it may have been shortened, or follow a released hold.
         let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
         if self.entries[at].role == Role::Absent && self.entries[at].number == history.number {
             self.update(at, |entry| entry.set_value(&history.ended_hold));
@@ -131,7 +132,7 @@ impl Ledger {
         bytes
     }
 
-    /// Keeps the tokens from [`Self::encode_released`]. A recovery looks for a token in all ledgers, so any of them can.
+    /// Keeps the tokens from [`Self::encode_released`]. A recovery looks for a token in all ledgers, so any ledger can keep it.
     pub fn inherit_released(&mut self, encoded: &[u8], now: MonotonicTime) {
         ReleasedToken::decode_all(encoded, now).for_each(|token| self.push_released(token));
     }

@@ -48,7 +48,7 @@ pub struct Ledger {
     index_by_key: HashTable<u32>,
     pub(super) checks: CheckQueue,
     pub(super) released: ReleaseLog,
-    /// The indexes of the leases without a stored name. One whose entry does not await a name is skipped.
+    /// The indexes of the leases without a stored name. An index is stale, and is skipped, unless its entry has `awaits_name`.
     pub(super) unnamed: Vec<u32>,
     pub(super) named_count: usize,
     rules: RecordRules,
@@ -78,7 +78,7 @@ impl Ledger {
     pub fn record(&mut self, key: &LockKey, mut record: Record<'_>, now: MonotonicTime) {
         debug_assert!(record.number >= UNNUMBERED);
         let found = self.find(key);
-        // An absence ends the lock in every node's ledger, and makes no recovery write or delete anything.
+        // Data is recorded as an absence, which ends the lock in every node's ledger and makes no recovery write or delete anything.
         if self.shows_data(key, found, &record) {
             record.state = KeyState::Absent;
         }
@@ -134,7 +134,8 @@ impl Ledger {
         self.enforce_memory_limit();
     }
 
-    /// Whether `record` shows a detected key with a value of another form than its tokens, as when a cache has replaced its placeholder.
+    /// Whether `record` shows that a detected key now holds data: its value lacks the form of the key's tokens, as when a cache has
+    /// replaced its placeholder.
     #[inline]
     fn shows_data(&self, key: &LockKey, found: Option<usize>, record: &Record<'_>) -> bool {
         let KeyState::Present { content, .. } = record.state else { return false };
@@ -145,7 +146,7 @@ impl Ledger {
         match content {
             Ok(value) if Some(value) == known || LockValue::parse(value).is_some() || is_group_marker(value) => false,
             Ok(value) if !is_snapshot(value) => (self.rules.token_form_of)(key).is_some_and(|form| !form.fits(value)),
-            // A hash, a sorted set or something long can be a lock, but not one that was a string.
+            // A hash, a sorted set or a long value can be a lock, but counts as data if the key's known value was a string.
             Ok(_) | Err(Unprotected::Size | Unprotected::Type) => {
                 known.is_some_and(|value| !is_snapshot(value)) && (self.rules.token_form_of)(key).is_some()
             }

@@ -12,7 +12,7 @@ use crate::domain::MonotonicTime;
 
 /// A list outlasts its leases by at least half of this, so a lease that is extended just before a crash still has its name.
 const LIFETIME_MARGIN_MS: u64 = 60_000;
-/// How long the name of a lock without an expiry waits for the next node.
+/// How long the name of a lock without an expiry stays stored, so that a later node can take it over.
 const NO_EXPIRY_KEPT_MS: u64 = 30 * 86_400_000;
 /// How often a node makes sure that its list has not been flushed, or taken over while it was paused.
 const VERIFY_INTERVAL_MS: u64 = 2000;
@@ -22,7 +22,7 @@ const SMALL_CHUNKS_MAX: usize = 64;
 const RETRY_MS: u64 = 100;
 const REFUSAL_RETRY_MS: u64 = 5000;
 
-/// The first chunk number for a list of `count` chunks, which must leave those in `used` alone until it is complete.
+/// The first chunk number for a list of `count` chunks, chosen so that it overwrites none of the chunks in `used`.
 pub fn first_free_chunk(used: &[Range<usize>], count: usize) -> usize {
     let used = || used.iter().filter(|range| !range.is_empty());
     if used().all(|range| count <= range.start) { 0 } else { used().map(|range| range.end).max().unwrap_or(0) }
@@ -54,7 +54,7 @@ pub enum StepResult {
     Written(WrittenList),
     /// The master does not have the list as it was written.
     Lost,
-    /// This many names may have no copy on the master. Unless the master `has_refused`, that is likely to pass soon.
+    /// This many names may have no copy on the master. Unless the master `has_refused` them, a retry is likely to succeed soon.
     Failed {
         name_count: u64,
         has_refused: bool,
@@ -75,9 +75,9 @@ pub struct NameList {
     pub written: WrittenList,
     /// The names to append.
     pub due: ChunkWriter,
-    /// The names of the step under way, if there is one.
+    /// The number of names in the step under way, if there is one.
     in_flight: Option<u64>,
-    /// The names that only the next rewrite stores.
+    /// The number of names that stay unstored until the next rewrite.
     missing: u64,
     needs_rewrite: bool,
     is_refused: bool,
@@ -86,7 +86,7 @@ pub struct NameList {
     verified_at: MonotonicTime,
 }
 
-/// When a list has to expire that is written now.
+/// The expiry for a list that is written at `now`.
 pub fn list_expiry(leases: LeaseTotals, now: MonotonicTime) -> MonotonicTime {
     let until = needed_until(leases, now).max(now);
     until.plus_ms(LIFETIME_MARGIN_MS + until.micros_since(now) / 8000)
@@ -109,8 +109,9 @@ impl NameList {
         self.is_refused
     }
 
-    /// Returns the step to run now, whose result must go to [`Self::on_result`]. `leases` are those on all masters, and `is_stale` says
-    /// that most names there are of ended locks. Unless the master `is_open`, only a rewrite that may find nothing to store is tried.
+    /// Returns the step to run now, whose result must go to [`Self::on_result`]. `leases` covers all masters, and `is_stale` says that most
+    /// of the stored names belong to locks that have ended. Unless the master `is_open`, the only possible step is a rewrite of a list that
+    /// is not known to have any names.
     pub fn next_step(
         &mut self,
         is_open: bool,

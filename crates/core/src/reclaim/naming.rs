@@ -38,8 +38,8 @@ fn held_for_ms(entry: &Entry, now: MonotonicTime) -> u64 {
     (u64::try_from(ticks.saturating_sub(1)).unwrap_or(0) << TICK_SHIFT) / 1000
 }
 
-/// Whether the lease of `entry` goes on with another `value`, so that its holder is no younger.
-fn is_continued(entry: &Entry, value: &[u8], origin: Origin) -> bool {
+/// Whether `value` continues the hold of `entry`, so that the hold keeps its age.
+fn continues_hold(entry: &Entry, value: &[u8], origin: Origin) -> bool {
     is_same_lock(value, entry.value()) || (entry.fence() == 0 && !matches!(origin, Origin::Take | Origin::Check))
 }
 
@@ -49,7 +49,7 @@ impl Ledger {
     pub(super) fn schedule_name(&mut self, at: usize, value: &[u8], origin: Origin, now: MonotonicTime) {
         let entry = &self.entries[at];
         let was_held = entry.is_lease() && (entry.until > now || origin != Origin::Take);
-        if !was_held || (entry.value() != value && !is_continued(entry, value, origin)) {
+        if !was_held || (entry.value() != value && !continues_hold(entry, value, origin)) {
             return self.schedule_name_of_new_hold(at, now);
         }
         if entry.is_named && entry.value() != value && hold_id(entry.value()) != hold_id(value) {
@@ -65,7 +65,7 @@ impl Ledger {
         self.queue_name(at);
     }
 
-    /// Makes the entry's stored name stale. If its hold turns out to go on, it is old enough for another.
+    /// Makes the entry's stored name stale. The hold is backdated, so that it is named again at once if it turns out to continue.
     #[inline]
     pub(super) fn drop_name(&mut self, at: usize, now: MonotonicTime) {
         let entry = &mut self.entries[at];
@@ -105,8 +105,8 @@ impl Ledger {
         }
     }
 
-    /// Adds the leases that have been held for `age_ms` to the list that `list_of` chooses for their slot. They count as named from now
-    /// on, unless it chooses none.
+    /// Adds the leases that have been held for `age_ms` to the list that `list_of` chooses for their slot. They count as named from now on.
+    /// A lease for which `list_of` returns `None` stays unnamed.
     pub fn take_due_names(
         &mut self,
         (age_ms, now): (u64, MonotonicTime),
@@ -127,7 +127,7 @@ impl Ledger {
     }
 
     /// Makes the names in the slots that `has_slot` selects due again, because they belong in another list now.
-    pub fn repeat_names(&mut self, has_slot: impl Fn(u16) -> bool, now: MonotonicTime) {
+    pub fn requeue_names(&mut self, has_slot: impl Fn(u16) -> bool, now: MonotonicTime) {
         for at in self.indexes(|entry| entry.is_named && entry.is_lease() && has_slot(entry.counter().slot)) {
             self.drop_name(at, now);
             self.queue_name(at);

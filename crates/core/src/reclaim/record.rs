@@ -118,7 +118,7 @@ impl fmt::Debug for RecordRules {
     }
 }
 
-/// A number of leases, and a time after which none of them lasts that has an expiry.
+/// A number of leases, and a time by which all of them have ended, except those without an expiry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LeaseTotals {
     pub count: u64,

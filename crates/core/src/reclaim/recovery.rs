@@ -137,7 +137,7 @@ fn may_be_acknowledged(entry: &Entry, found: &[u8], hold: &LockValue<'_>, notes:
 
 impl Ledger {
     /// Raises each counter in `highest` to the highest number that this ledger has from it, in the slots that `has_slot` selects. With
-    /// `held_at`, only the leases count that last beyond that time.
+    /// `held_at`, only leases that last beyond that time are considered.
     pub fn collect_highest_numbers(
         &self,
         has_slot: impl Fn(u16) -> bool,
@@ -286,7 +286,8 @@ impl Ledger {
         }
     }
 
-    /// This node's lease on `key`, which a recovery has failed to write. It stays, because the master may have it after all.
+    /// This node's lease on `key`, which a recovery has failed to write. The ledger keeps the lease, because the master may have it after
+    /// all.
     pub fn unrestored_lease(&self, key: &LockKey) -> Option<LostLease> {
         let entry =
             self.find(key).map(|at| &self.entries[at]).filter(|entry| entry.is_lease() && !entry.is_outranked)?;

@@ -20,7 +20,7 @@ const MISSED_FIELD_PREFIX: &str = "missed:";
 const NODE_FIELD_PREFIX: &str = "node:";
 const COUNT_FIELD_PREFIX: &str = "mark:";
 const LIST_FIELD_PREFIX: &str = "names:";
-/// Has the end of the list's chunk numbers, once its node has stopped. Format 4 knows only this field.
+/// This field is set when a list's node has stopped, and holds the end of the list's chunk range. Format 4 knows only this field.
 const STOPPED_FIELD_PREFIX: &str = "stored:";
 /// The chunks of a list of names have numbers below this.
 pub const STORED_CHUNKS_MAX: usize = 1 << 15;
@@ -83,9 +83,9 @@ pub struct LeaseCount {
     /// On the node's own clock.
     pub at: MonotonicTime,
     pub leases: HeldLeases,
-    /// Those of them whose names are not stored.
+    /// The subset of `leases` whose names are not stored.
     pub unnamed: HeldLeases,
-    /// The names in its lists on all masters, some of which may be stale.
+    /// The number of names in the node's lists on all masters. Some may be stale.
     pub name_count: u64,
 }
 
@@ -315,7 +315,7 @@ impl Roster {
         self.fields_by_node(COUNT_FIELD_PREFIX).filter_map(|(node, text)| Some((node, LeaseCount::parse(text)?)))
     }
 
-    /// By node. An entry that is damaged counts as one without chunks.
+    /// The lists by the name of their node. A damaged entry counts as a list without chunks.
     pub fn stored_lists(&self) -> BTreeMap<&str, StoredList> {
         let mut lists = BTreeMap::<&str, StoredList>::new();
         for (node, text) in self.fields_by_node(LIST_FIELD_PREFIX) {
@@ -358,7 +358,7 @@ impl Roster {
         SlotScope::parse(self.round()?.epoch, str::from_utf8(self.fields.get(SCOPE_FIELD.as_bytes())?).ok()?)
     }
 
-    /// Those of all nodes in this round.
+    /// The objections of all nodes in this round.
     pub fn objections(&self) -> Objections {
         let (round, mut all) = (self.round().unwrap_or_default().number, Objections::default());
         let posted =
@@ -367,7 +367,7 @@ impl Roster {
         all
     }
 
-    /// The objections to the round for slots with this number, if it was complete when the listed one began.
+    /// The objections to the round for slots with this `number`, if that round was complete when the listed round replaced it.
     pub(super) fn outcome_of_predecessor(&self, number: u64) -> Option<Objections> {
         Objections::parse(self.fields.get(PREDECESSOR_FIELD.as_bytes())?, number)
     }
@@ -410,19 +410,19 @@ impl Roster {
         self.round().map_or(0, |round| round.min_trusted_fence).max(if has_missed_node { first_fence } else { 0 })
     }
 
-    /// The edits that start a round in `epoch`. With `is_afresh`, it is not late even if the listed round was in the same. They drop
-    /// the nodes that were silent in the last one, except `peers`. The floor and offset are this node's, and `min_trusted_fence` is what it
-    /// remembers, in case the master has lost that.
+    /// The edits that start a round in `epoch`. With `starts_over`, the round is not late even if the listed round was in the same epoch.
+    /// The edits drop the nodes that were silent in the listed round, except `peers`. The floor and offset are this node's, and
+    /// `min_trusted_fence` is what it remembers, in case the master has lost that.
     pub fn start_round(
         &self,
-        (epoch, is_afresh): (&str, bool),
+        (epoch, starts_over): (&str, bool),
         peers: &[String],
         (fence_floor, fence_offset_us): (u64, u64),
         min_trusted_fence: u64,
         now_s: u64,
     ) -> (Round, Vec<RosterEdit>) {
         let before = self.round().unwrap_or_default();
-        let (is_same_epoch, number) = (before.epoch == epoch && !is_afresh, before.number % MAX_FENCE + 1);
+        let (is_same_epoch, number) = (before.epoch == epoch && !starts_over, before.number % MAX_FENCE + 1);
         let is_late = is_same_epoch && self.has_been_completed();
         let first_fence = if is_same_epoch { before.first_fence } else { fence_floor };
         let round = Round {
@@ -449,7 +449,7 @@ impl Roster {
         (round, edits)
     }
 
-    /// The edits that make a new round one for `scope`, and keep the outcome of the listed one.
+    /// The edits that set the `scope` of a new round, and keep the outcome of the listed round as that of its predecessor.
     pub(super) fn set_scope(&self, scope: &SlotScope) -> [RosterEdit; 2] {
         let completed = self.round().filter(|_| self.is_complete());
         let outcome = completed.map(|round| self.objections().encode(round.number)).unwrap_or_default();

@@ -1,11 +1,11 @@
-//! What a round says about a cluster's slots: which it is for, and which of them must stay closed after it.
+//! What a round says about a cluster's slots: which slots it covers, and which of those must stay closed afterwards.
 
 use super::slot_set::SlotSet;
 
 /// The slots of a round that a move has caused. They have one owner, and one importing master or none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotScope {
-    /// The IDs of those masters. A node for which a slot is elsewhere objects to it.
+    /// The IDs of those masters. A node objects to each slot that it places on other masters.
     pub masters: String,
     /// Keys may have been lost, whatever the counters say. Otherwise the round writes nothing, and only checks the counters.
     pub redoes_all: bool,
@@ -46,7 +46,7 @@ impl Objections {
         self.suspect.extend(other.suspect.iter());
     }
 
-    /// With the number of their round.
+    /// The text begins with the number of the round, so that `parse` can reject the objections to another round.
     pub(super) fn encode(&self, round: u64) -> String {
         format!("{round} {};{}", self.unchecked, self.suspect)
     }
@@ -58,7 +58,7 @@ impl Objections {
     }
 }
 
-/// Says that a round has redone slots without a node, so that others may have granted its locks since.
+/// A round that has redone slots while a node was silent. Other nodes may have granted that node's locks since.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MissedRound {
     pub first_fence: u64,

@@ -1,5 +1,5 @@
 //! The format of the chunks in which a node stores the names of its locks upstream. A successor reads the keys, so no stored byte is ever
-//! written to one.
+//! written to a lock's key.
 //!
 //! All numbers are in little endian. A name is its database (`u32`), hold ID (`u64`) and length (`u32`), and then its bytes. After the
 //! names comes a header with the length `u32::MAX`, at which format 4 stops reading. Its other fields are the number of histories and the
@@ -44,8 +44,8 @@ impl StoredName {
         self.history.as_ref().is_none_or(|history| history.state != LastState::Ended)
     }
 
-    /// How a successor records the `state` that it has read. `None` if the state that the name stands for has ended. A name `is_current`
-    /// while its node runs, and another value of the key is then a change through some other node.
+    /// How a successor records the `state` that it has read. `None` if the state that the name stands for has ended. `is_current` says that
+    /// the name's node still runs. A different value then means that the lock was changed through another node.
     pub fn origin_of(&self, state: KeyState<'_>, is_current: bool) -> Option<Origin> {
         match self.history.as_ref().map(|history| (history.state, history.number)) {
             _ if state == KeyState::Absent => None,

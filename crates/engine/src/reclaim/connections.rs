@@ -12,7 +12,7 @@ use lockgate_upstream::links::ServerLinks;
 
 use super::reclaimer::Reclaimer;
 
-/// A node shows no progress while it waits for the importer, so it gives that this fraction of the grace period.
+/// A node shows no progress while it waits for the importer, so that wait is limited to this fraction of the grace period.
 const IMPORTER_TIMEOUT_DIVISOR: u64 = 4;
 
 /// The master that imports a round's slots, in the epoch for which they will open.
@@ -25,7 +25,7 @@ pub struct Connections<'a> {
     pub owner: MasterConnection,
     /// The master that keeps the roster, if that is not the owner.
     pub roster_host: Option<MasterConnection>,
-    /// `None` also once it has failed. The keys there then stay redirected.
+    /// Becomes `None` when a request to the importer fails. The owner's redirect is then the outcome for each key that has moved.
     importer: Option<(ImportingMaster, Option<MasterConnection>)>,
     reclaimer: &'a Reclaimer,
 }

@@ -1,4 +1,5 @@
-//! Finds what the nodes that are gone have left in the rosters: has their lists taken over, and counts their leases until then.
+//! Finds the lists and lease counts that departed nodes have left in the rosters. Takes the lists over, and reports those nodes' leases as
+//! unprotected until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -39,23 +40,23 @@ pub async fn take_over_leases(reclaimer: &Reclaimer, router: &Rc<Router>) {
 
 /// What the rosters say about one node.
 #[derive(Default)]
-struct Traces {
-    /// Each master of a cluster has a count with all of a node's leases, so only the latest counts.
+struct NodeEntries {
+    /// Each master of a cluster has a count of all the node's leases, so only the latest count is kept.
     count: Option<LeaseCount>,
     count_slots: Vec<Option<Slot>>,
     lists: Lists,
-    /// It has not left all rosters.
+    /// At least one current roster still lists the node.
     is_listed: bool,
 }
 
-impl Traces {
+impl NodeEntries {
     /// Whether the node has stopped with all its names stored.
-    fn has_left_all_names(&self) -> bool {
+    fn has_stopped_with_all_names(&self) -> bool {
         let is_of_earlier_format = || !self.is_listed && self.lists.iter().all(|(_, list)| list.entry.is_none());
         !self.lists.is_empty() && (self.sealed().is_some() || is_of_earlier_format())
     }
 
-    /// A successor of format 4 has deleted the chunks of a list that it has taken, and only the field that it knows.
+    /// Ignores a list without `chunks_at_stop`. A successor of format 4 deletes that field and the chunks, but leaves the list's entry.
     fn sealed(&self) -> Option<HeldLeases> {
         let mut left = self.lists.iter().filter(|(_, list)| list.chunks_at_stop.is_some());
         left.find_map(|(_, list)| list.entry.as_ref()?.sealed)
@@ -65,7 +66,7 @@ impl Traces {
     fn remaining_after(&self, found: u64) -> HeldLeases {
         match self.sealed() {
             Some(all) => HeldLeases { count: all.count.saturating_sub(found), ..all },
-            None if self.has_left_all_names() => HeldLeases::default(),
+            None if self.has_stopped_with_all_names() => HeldLeases::default(),
             None => self.count.map(|count| count.remaining_after(found)).unwrap_or_default(),
         }
     }
@@ -73,7 +74,7 @@ impl Traces {
 
 #[derive(Default)]
 struct Findings {
-    nodes: BTreeMap<String, Traces>,
+    nodes: BTreeMap<String, NodeEntries>,
     /// Every master has answered.
     is_complete: bool,
 }
@@ -81,9 +82,9 @@ struct Findings {
 impl Findings {
     fn add(&mut self, first_slot: Option<Slot>, roster: &Roster, is_current: bool) {
         for (node, count) in roster.lease_counts() {
-            let traces = self.nodes.entry(node.to_owned()).or_default();
-            traces.count = traces.count.into_iter().chain([count]).max_by_key(|count| count.at);
-            traces.count_slots.push(first_slot);
+            let entries = self.nodes.entry(node.to_owned()).or_default();
+            entries.count = entries.count.into_iter().chain([count]).max_by_key(|count| count.at);
+            entries.count_slots.push(first_slot);
         }
         for (node, list) in roster.stored_lists() {
             self.nodes.entry(node.to_owned()).or_default().lists.push((first_slot, list));
@@ -103,7 +104,7 @@ struct DepartedNodes<'a> {
 }
 
 impl DepartedNodes<'_> {
-    /// Reads the rosters at the start, when a peer has left or may have unseen, and while they show leases of a node that is no peer.
+    /// Reads the rosters at the start, whenever a peer may have left, and while they show leases of a node that is no peer.
     async fn run(mut self) {
         while !self.router.lock_masters().iter().any(|master| master.links.is_available()) {
             tokio::time::sleep(START_POLL_INTERVAL).await;
@@ -118,13 +119,14 @@ impl DepartedNodes<'_> {
             if std::mem::replace(&mut seen_changes, changes) != changes
                 || read_at.is_some_and(|at| at <= Instant::now())
             {
-                read_at = self.relieve_nodes().await.map(|pause| Instant::now() + pause);
+                read_at = self.take_over_departed_nodes().await.map(|pause| Instant::now() + pause);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// A new master can have lists that were deleted, and a node that was not subscribed can have missed a peer altogether.
+    /// The counters whose change calls for another read of the rosters. A new master can still have lists that were deleted, and while this
+    /// node was not subscribed, a peer can have come and gone unseen.
     fn count_changes(&self) -> [u64; 3] {
         let left_epochs = self.reclaimer.store.leases().gate().map_or(0, |gate| gate.left_count());
         let peers = self.reclaimer.membership.roster();
@@ -160,18 +162,18 @@ impl DepartedNodes<'_> {
     }
 
     /// Returns after how long the rosters have to be read again, if at all.
-    async fn relieve_nodes(&self) -> Option<Duration> {
-        // A peer that leaves during the read causes another.
+    async fn take_over_departed_nodes(&self) -> Option<Duration> {
+        // A peer that leaves during the read causes another read.
         let live_nodes = self.live_nodes();
         let unsearched_leases = self.reclaimer.membership.roster().unsearched_leases();
         let Findings { mut nodes, is_complete } = self.read_rosters().await;
-        nodes.retain(|node, traces| {
-            !live_nodes.contains(node) && (!traces.lists.is_empty() || self.unprotected(node, traces).is_some())
+        nodes.retain(|node, entries| {
+            !live_nodes.contains(node) && (!entries.lists.is_empty() || self.unprotected(node, entries).is_some())
         });
         let (departed, undecided): (Vec<_>, Vec<_>) =
-            nodes.iter().partition(|(node, traces)| self.has_departed(node, traces));
+            nodes.iter().partition(|(node, entries)| self.has_departed(node, entries));
         let mut lost: BTreeMap<&str, _> =
-            departed.iter().map(|(node, traces)| (node.as_str(), self.unprotected(node, traces))).collect();
+            departed.iter().map(|(node, entries)| (node.as_str(), self.unprotected(node, entries))).collect();
         let report = |lost: &BTreeMap<&str, Option<HeldLeases>>| {
             self.reclaimer.state.set_leases_of_lost_nodes(lost.values().flatten().copied().collect());
         };
@@ -180,34 +182,34 @@ impl DepartedNodes<'_> {
             self.reclaimer.membership.roster().mark_leases_searched(unsearched_leases);
         }
         let mut pause = (!is_complete || !undecided.is_empty()).then_some(Duration::ZERO);
-        for (node, traces) in departed.into_iter().filter(|(_, traces)| !traces.lists.is_empty()) {
-            let next_pause = match self.take_over(node, &traces.lists).await {
+        for (node, entries) in departed.into_iter().filter(|(_, entries)| !entries.lists.is_empty()) {
+            let next_pause = match self.take_over(node, &entries.lists).await {
                 Ok(pause) => pause,
                 Err(error) if error.is_permanent_refusal() && !error.is_caused_by_move() => Some(RECOUNT_INTERVAL),
                 Err(_) => Some(Duration::ZERO),
             };
             pause = pause.into_iter().chain(next_pause).min();
-            lost.insert(node, self.unprotected(node, traces));
+            lost.insert(node, self.unprotected(node, entries));
             report(&lost);
         }
         pause.or(lost.values().any(Option::is_some).then_some(RECOUNT_INTERVAL))
     }
 
     /// The leases of `node` that no running node is known to have.
-    fn unprotected(&self, node: &str, traces: &Traces) -> Option<HeldLeases> {
+    fn unprotected(&self, node: &str, entries: &NodeEntries) -> Option<HeldLeases> {
         let Reclaimer { state, membership, clock, .. } = self.reclaimer;
-        let leases = match self.successor.entered_count(node, &traces.lists) {
-            // Older data can bring back the count of such a node.
+        let leases = match self.successor.entered_count(node, &entries.lists) {
+            // A master with older data can bring back the count of a node whose leases were taken over.
             _ if state.has_taken_over(node) || membership.roster().has_handed_over(node) => return None,
-            Some(found) => traces.remaining_after(found),
-            None => traces.count.map(|count| count.leases).or(traces.sealed())?,
+            Some(found) => entries.remaining_after(found),
+            None => entries.count.map(|count| count.leases).or(entries.sealed())?,
         };
         leases.is_held_at(clock.now_unix_ms()).then_some(leases)
     }
 
     /// Whether `node`, which is no peer, cannot be one that has yet to introduce itself. A process whose ID this one has taken is never a peer.
-    fn has_departed(&self, node: &str, traces: &Traces) -> bool {
-        if traces.has_left_all_names()
+    fn has_departed(&self, node: &str, entries: &NodeEntries) -> bool {
+        if entries.has_stopped_with_all_names()
             || (self.reclaimer.settings.is_upstream_embedded && self.reclaimer.is_node_gone(node))
         {
             return true;
@@ -229,51 +231,52 @@ impl DepartedNodes<'_> {
         }
         // Another node may have finished just before the claim.
         let Findings { mut nodes, is_complete } = self.read_rosters().await;
-        let traces = nodes.remove(node).unwrap_or_default();
-        let was_entered = successor.entered_count(node, &traces.lists).is_some();
-        if !traces.lists.is_empty() {
-            let found = successor.enter(node, &traces.lists, false).await?;
+        let entries = nodes.remove(node).unwrap_or_default();
+        let was_entered = successor.entered_count(node, &entries.lists).is_some();
+        if !entries.lists.is_empty() {
+            let found = successor.enter(node, &entries.lists, false).await?;
             if peers.is_stopping() {
                 return Ok(None);
             }
             if !was_entered {
-                let how = if traces.has_left_all_names() || self.reclaimer.membership.roster().has_stopped(node) {
-                    "stopped"
-                } else {
-                    "lost"
-                };
+                let how =
+                    if entries.has_stopped_with_all_names() || self.reclaimer.membership.roster().has_stopped(node) {
+                        "stopped"
+                    } else {
+                        "lost"
+                    };
                 tracing::info!(%node, names = found, "took over the leases that a {how} node has stored");
             }
             if !is_complete {
                 return Ok(Some(Duration::ZERO));
             }
-            let remaining = traces.remaining_after(found);
-            if traces.has_left_all_names() && remaining.count == 0 && successor.has_kept_all() {
+            let remaining = entries.remaining_after(found);
+            if entries.has_stopped_with_all_names() && remaining.count == 0 && successor.has_kept_all() {
                 state.mark_taken_over(node);
             }
-            self.replace_count(node, &traces, Some(remaining).filter(|leases| leases.is_held_at(clock.now_unix_ms())))
+            self.replace_count(node, &entries, Some(remaining).filter(|leases| leases.is_held_at(clock.now_unix_ms())))
                 .await?;
             if !successor.store_own_names().await {
                 return Ok(Some(RECOUNT_INTERVAL));
             }
         }
-        for (first_slot, list) in &traces.lists {
+        for (first_slot, list) in &entries.lists {
             successor.stored_names(node, *first_slot).delete_list(list.chunks()).await?;
         }
         successor.stored_names(node, lists[0].0).delete_claim().await?;
-        Ok((!is_complete || traces.lists.is_empty()).then_some(Duration::ZERO))
+        Ok((!is_complete || entries.lists.is_empty()).then_some(Duration::ZERO))
     }
 
-    /// Leaves the other nodes a count of only the `remaining` leases.
+    /// Replaces the lease count of `node` in the rosters, so that the other nodes report only the `remaining` leases.
     async fn replace_count(
         &self,
         node: &str,
-        traces: &Traces,
+        entries: &NodeEntries,
         remaining: Option<HeldLeases>,
     ) -> Result<(), StoreError> {
-        let at = traces.count.map(|count| count.at).unwrap_or_default().plus_ms(1);
+        let at = entries.count.map(|count| count.at).unwrap_or_default().plus_ms(1);
         let count = remaining.map(|leases| LeaseCount { at, leases, unnamed: leases, name_count: 0 });
-        let slots: BTreeSet<_> = traces.count_slots.iter().chain(count.map(|_| &traces.lists[0].0)).collect();
+        let slots: BTreeSet<_> = entries.count_slots.iter().chain(count.map(|_| &entries.lists[0].0)).collect();
         for first_slot in slots {
             self.successor.stored_names(node, *first_slot).replace_count(count).await?;
         }

@@ -1,8 +1,8 @@
 //! The wait for nodes that this one does not know. A master without a roster may have lost it a moment ago, together with the locks of nodes
 //! that have yet to reconnect. A node that has known no earlier master cannot tell, and gives them time before it grants anything.
 //!
-//! The round does the waiting. A node checks its masters as soon as it starts, because it is not ready during that wait, and lets all
-//! calls but grants pass.
+//! The epoch's round does the waiting. This module finds the affected masters as soon as the node starts, because during the wait the node
+//! is not ready, and lets only calls that grant nothing pass.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use lockgate_upstream::router::Router;
 /// How often a master that has not answered is asked again, and the roster is read during the wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Until when earlier nodes may still reconnect to this master. `None` if they have had their time.
+/// Until when earlier nodes may still reconnect to this master. `None` if there is no reason to wait.
 pub async fn rejoin_deadline(
     reclaimer: &Reclaimer,
     connection: &mut MasterConnection,
@@ -108,7 +108,7 @@ async fn find_wait(
     }
 }
 
-/// After any other error a recovery does not wait either, or the node is not ready for another reason.
+/// Whether to ask the master again. After any other error a recovery does not wait either, or the node is not ready for another reason.
 fn is_temporary(error: &StoreError) -> bool {
     matches!(error, StoreError::Call(_)) || error.kind() == Some(ErrorKind::Unavailable)
 }

@@ -30,10 +30,10 @@ const START_WAIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What this node has known before an epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Precedent {
+pub enum PriorKnowledge {
     /// Nothing. The master may have had nodes that this one has never heard of.
     None,
-    /// The other masters of the cluster. This one has got its first slot since.
+    /// The other masters of the cluster. The epoch's master has got its first slot since then.
     OtherMasters,
     /// An earlier epoch, so there has been a failover.
     EarlierEpoch,
@@ -58,10 +58,10 @@ pub struct EpochRound<'a> {
     router: &'a Rc<Router>,
     master: &'a LockMaster,
     epoch: &'a Epoch,
-    precedent: Precedent,
+    prior_knowledge: PriorKnowledge,
     /// The highest number that this node has from each counter that the round may have to redo.
     highest: FastMap<CounterId, u64>,
-    /// To the slots that need a round of their own.
+    /// This node's objections: the slots that need a round of their own.
     objections: Objections,
 }
 
@@ -70,14 +70,14 @@ impl<'a> EpochRound<'a> {
         (reclaimer, router): (&'a Reclaimer, &'a Rc<Router>),
         master: &'a LockMaster,
         epoch: &'a Epoch,
-        precedent: Precedent,
+        prior_knowledge: PriorKnowledge,
     ) -> Self {
         let (highest, objections) = Default::default();
-        EpochRound { reclaimer, router, master, epoch, precedent, highest, objections }
+        EpochRound { reclaimer, router, master, epoch, prior_knowledge, highest, objections }
     }
 
     fn has_failed_over(&self) -> bool {
-        self.precedent == Precedent::EarlierEpoch
+        self.prior_knowledge == PriorKnowledge::EarlierEpoch
     }
 
     /// Recovers an epoch that is new to this node.
@@ -88,7 +88,7 @@ impl<'a> EpochRound<'a> {
         if let Some(cluster) = &cluster {
             cluster.slots.update(|table| {
                 (slots, self.objections) = table.split_for_epoch_round(&owned);
-                // A write may have followed its slot to the former master from one whose epoch has not ended.
+                // A write under way may have been redirected to the failed master, after it was admitted in an epoch that is still open.
                 self.has_failed_over().then(|| table.end_writes(&slots));
                 begun_at = table.version();
             });
@@ -120,7 +120,7 @@ impl<'a> EpochRound<'a> {
         }
         let roster = if is_alone { Roster::default() } else { runner.participant.roster().clone() };
         let min_trusted_fence = (!is_alone).then(|| self.min_trusted_fence(&roster));
-        if self.precedent != Precedent::OtherMasters {
+        if self.prior_knowledge != PriorKnowledge::OtherMasters {
             self.reclaimer.report_recovery(&self.master.keys, None, &roster, runner.redo.totals.has_lost_hold);
         }
         self.record_completion(&roster, runner.redo.totals, started_at);
@@ -174,7 +174,8 @@ impl<'a> EpochRound<'a> {
         if roster.round().is_some_and(|listed| self.epoch.identity.can_change_to(&listed.epoch)) {
             verify(&mut connections.owner, &self.epoch.identity).await?;
         }
-        // Only the first read comes before every join. A later one can find a round that this node's lost connection has interrupted.
+        // Only the first read is certain to precede this node's join. A later read can show this node as done in the current round, if a
+        // lost connection has interrupted it.
         let is_done = self.is_listed(&roster) && roster.phase_of(&self.reclaimer.peers.own_name()) == Some(Phase::Done);
         self.epoch.earlier_round.get_or_init(|| is_done.then(|| roster.round_state().first_fence));
         Ok((roster, trip))
@@ -213,7 +214,7 @@ impl<'a> EpochRound<'a> {
         }
     }
 
-    /// Only the roster shows a node that has just started that there was a failover.
+    /// Makes the fences jump if the roster lists another epoch. A node that has just started can learn of a failover only that way.
     fn jump_past_listed_epoch(&self, roster: &Roster) {
         let Some(listed) = roster.round().filter(|_| !self.is_listed(roster)) else { return };
         let began_us = roster.first_round_at_s().map_or(u64::MAX, |at_s| at_s.saturating_mul(1_000_000));
@@ -254,14 +255,15 @@ impl<'a> EpochRound<'a> {
             let stored = stored_counters(runner.connections, cutoffs.keys());
             runner.connections.owner.raise_counters(&stored, &store.reclaim_store()).await?;
         }
-        // The counters are above these records already, so a replica could have them and still lack what was restored.
+        // The counters are above these records already, so a replica could have those counters and still lack what was restored.
         if *trust != Trust::Full && !cutoffs.is_empty() {
             state.request_full_check(Box::new(|| {}));
         }
         Ok(())
     }
 
-    /// The slots that other nodes have found to have lost keys, and have yet to open. A node that has just started has not seen why.
+    /// The slots that other nodes have found to have lost keys, and have yet to open. A node that has just started has not seen the move
+    /// that caused the loss.
     async fn slots_being_redone(&self, connections: &mut Connections<'_>) -> Result<SlotSet, StoreError> {
         let Some(steady_slot) = self.master.keys.steady_slot() else { return Ok(SlotSet::default()) };
         let roster = match connections.owner.read_slot_roster(steady_slot).await {
@@ -315,7 +317,7 @@ impl RoundKind for EpochRound<'_> {
     /// A master that has just started or been promoted may have had other nodes, which have yet to reconnect.
     async fn read_roster(&mut self, connections: &mut Connections<'_>) -> Result<(Roster, RoundTrip), StoreError> {
         let mut read = self.read_verified(connections).await?;
-        if self.is_listed(&read.0) || self.precedent != Precedent::None || self.epoch.is_recovered() {
+        if self.is_listed(&read.0) || self.prior_knowledge != PriorKnowledge::None || self.epoch.is_recovered() {
             return Ok(read);
         }
         if read.0.round().is_none()

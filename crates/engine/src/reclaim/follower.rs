@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::connections::{Connections, master_changed};
-use super::epoch_round::{EpochRound, Precedent, Recovered, Report};
+use super::epoch_round::{EpochRound, PriorKnowledge, Recovered, Report};
 use super::lookup::{master_at, wait_until};
 use super::reclaimer::Reclaimer;
 use super::slot_rounds::SlotRounds;
@@ -39,8 +39,8 @@ pub struct MasterFollower<'a> {
     report_at: Option<Instant>,
     /// The slot in which this node has joined the roster.
     roster_slot: Option<Slot>,
-    /// The node has known all masters before this one was among them.
-    is_added: bool,
+    /// The master has appeared after this node first had a complete list of masters.
+    was_added_later: bool,
 }
 
 impl<'a> MasterFollower<'a> {
@@ -49,9 +49,9 @@ impl<'a> MasterFollower<'a> {
         router: &'a Rc<Router>,
         gate: &'a EpochGate,
         address: &'a Address,
-        is_added: bool,
+        was_added_later: bool,
     ) -> Self {
-        MasterFollower { reclaimer, router, gate, address, report_at: None, roster_slot: None, is_added }
+        MasterFollower { reclaimer, router, gate, address, report_at: None, roster_slot: None, was_added_later }
     }
 
     pub async fn run(self) {
@@ -82,7 +82,8 @@ impl<'a> MasterFollower<'a> {
             let is_closed = self.gate.epochs_at(self.address).iter().any(|epoch| !epoch.is_open());
             let has_roster_moved = self.roster_slot.is_some_and(|slot| master.keys.first_slot() != Some(slot));
             let now = Instant::now();
-            let is_report_due = has_roster_moved || self.is_in_doubt() || self.report_at.is_some_and(|at| at <= now);
+            let is_report_due =
+                has_roster_moved || self.has_poll_shown_new_epoch() || self.report_at.is_some_and(|at| at <= now);
             let mut has_succeeded = true;
             if ((is_closed && (is_requested || self.is_awaited())) || is_report_due)
                 && let Err(error) = self.refresh_and_open(&master, is_closed).await
@@ -97,7 +98,7 @@ impl<'a> MasterFollower<'a> {
                 biased;
                 _ = rounds.changed() => self.report_at = Some(Instant::now()),
                 () = requests.changed() => is_requested = true,
-                () = self.wait_until_in_doubt() => {}
+                () = self.wait_until_poll_shows_new_epoch() => {}
                 () = std::future::ready(()), if self.report_at.is_some_and(|at| at <= Instant::now()) && has_succeeded => {}
                 () = self.identify(&master, identify_at) => {
                     identify_at = Instant::now() + master.links.settings().attempt_interval().unwrap_or(IDENTIFY_INTERVAL);
@@ -111,21 +112,21 @@ impl<'a> MasterFollower<'a> {
     }
 
     /// Whether a poll of the cluster has shown a new epoch at this address, while the old one is still open.
-    fn is_in_doubt(&self) -> bool {
+    fn has_poll_shown_new_epoch(&self) -> bool {
         let awaits_round =
             |cluster: Arc<ClusterState>| cluster.slots.read(|table| table.awaits_epoch_round(self.address));
         self.router.cluster_state().is_some_and(awaits_round) && self.gate.is_open_at(self.address)
     }
 
-    async fn wait_until_in_doubt(&self) {
+    async fn wait_until_poll_shows_new_epoch(&self) {
         let Some(cluster) = self.router.cluster_state() else { return std::future::pending().await };
         let mut changes = cluster.slots.watch();
-        while !self.is_in_doubt() {
+        while !self.has_poll_shown_new_epoch() {
             changes.changed().await;
         }
     }
 
-    /// Fails unless a poll has shown this epoch. Only then are the slots closed that its round must leave out.
+    /// Fails unless a poll has shown this epoch. That poll closes the slots which the epoch's round must leave out.
     async fn wait_for_poll(&self, master: &LockMaster, identity: &MasterIdentity) -> Result<(), StoreError> {
         let Some((cluster, id)) = self.router.cluster_state().zip(master.keys.node_id()) else { return Ok(()) };
         let is_polled = || cluster.slots.read(|table| table.identity_of(id).is_none_or(|polled| polled == identity));
@@ -197,7 +198,7 @@ impl<'a> MasterFollower<'a> {
             // A server that is full has to be asked again only if there is something to restore.
             Err(error) if error.is_permanent_refusal() || (error.is_max_clients() && !self.is_awaited()) => {
                 known.iter().for_each(|epoch| self.gate.open(epoch, None));
-                self.hand_over_to_slot_rounds();
+                self.defer_to_slot_rounds();
                 self.on_refusal(Some(&error));
                 return Ok(());
             }
@@ -220,7 +221,9 @@ impl<'a> MasterFollower<'a> {
         // The other nodes look for the roster by the newest map. An open node's wait must not keep it from the next epoch.
         let is_outdated = || {
             master_at(router, address).is_some_and(|now| now.keys.first_slot() != master.keys.first_slot())
-                || (was_open && (gate.epochs_at(address).iter().any(|epoch| !epoch.is_open()) || self.is_in_doubt()))
+                || (was_open
+                    && (gate.epochs_at(address).iter().any(|epoch| !epoch.is_open())
+                        || self.has_poll_shown_new_epoch()))
         };
         let mut connections = Connections::new(self.reclaimer, connection);
         let report = tokio::select! {
@@ -254,18 +257,18 @@ impl<'a> MasterFollower<'a> {
         let context = (self.reclaimer, self.router);
         if epoch.is_recovered() {
             self.gate.open(epoch, epoch.min_trusted_fence());
-            self.hand_over_to_slot_rounds();
-            return EpochRound::new(context, master, epoch, Precedent::None).report(connections).await;
+            self.defer_to_slot_rounds();
+            return EpochRound::new(context, master, epoch, PriorKnowledge::None).report(connections).await;
         }
-        let precedent = match self.gate.left_count() > 0 || self.reclaimer.state.was_master_replaced() {
-            true => Precedent::EarlierEpoch,
-            false if self.is_added && master.keys.first_slot().is_some() => Precedent::OtherMasters,
-            false => Precedent::None,
+        let prior_knowledge = match self.gate.left_count() > 0 || self.reclaimer.state.was_master_replaced() {
+            true => PriorKnowledge::EarlierEpoch,
+            false if self.was_added_later && master.keys.first_slot().is_some() => PriorKnowledge::OtherMasters,
+            false => PriorKnowledge::None,
         };
         // Until the watch link is back, no other node would wait for this one in a further failover.
         self.reclaimer.membership.reconnect_requested.notify_waiters();
         let Recovered { min_trusted_fence, refusal } =
-            EpochRound::new(context, master, epoch, precedent).recover(connections).await?;
+            EpochRound::new(context, master, epoch, prior_knowledge).recover(connections).await?;
         self.gate.open(epoch, min_trusted_fence);
         if !self.reclaimer.store.leases().is_empty() {
             self.reclaimer.store.leases().request_lease_count();
@@ -274,7 +277,7 @@ impl<'a> MasterFollower<'a> {
     }
 
     /// The epoch is open without a new round, so the slots that wait for one need a round of their own.
-    fn hand_over_to_slot_rounds(&self) {
+    fn defer_to_slot_rounds(&self) {
         let cluster = self.router.cluster_state();
         cluster.inspect(|cluster| cluster.slots.update(|table| table.reopen_by_slot_round(self.address)));
     }

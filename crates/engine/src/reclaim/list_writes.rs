@@ -18,7 +18,7 @@ use lockgate_upstream::router::Router;
 const MEMORY_DIVISOR: u64 = 8;
 /// The master is asked for its free memory whenever a list passes a multiple of this size.
 const MEMORY_STEP_BYTES: u64 = 32 << 10;
-/// A rewrite needs as many chunk numbers again, and may have to begin above the first third.
+/// A list uses at most a third of the chunk numbers, so that a rewrite always finds a free range before or after the present chunks.
 const LIST_CHUNKS_MAX: usize = STORED_CHUNKS_MAX / 3;
 
 pub(super) struct ListWrite<'a> {

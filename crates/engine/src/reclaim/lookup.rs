@@ -15,7 +15,7 @@ pub fn master_at(router: &Router, address: &Address) -> Option<LockMaster> {
     router.lock_masters().into_iter().find(|master| master.links.endpoint().address == *address)
 }
 
-/// Resolves soon after a round's premise has stopped holding.
+/// Polls `is_outdated`, and resolves when it returns `true`.
 pub async fn wait_until(is_outdated: impl Fn() -> bool) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

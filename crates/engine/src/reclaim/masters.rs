@@ -35,7 +35,8 @@ pub async fn wait_until_in_use(store: &Store) -> &Arc<EpochGate> {
 
 /// Opens the epochs of all masters and the slots that have moved, until dropped.
 pub async fn follow_masters(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
-    // A guard counts from the first contact with a master, and a node that starts needs an answer from idle ones too.
+    // In strict mode a node registers before its first lock call: a guard begins only at the first contact with a master, and a node that
+    // starts needs an answer from idle nodes too.
     if reclaimer.settings.is_strict() {
         reclaimer.store.leases().gate().inspect(|gate| gate.request_opening());
     }

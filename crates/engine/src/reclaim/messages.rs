@@ -1,4 +1,4 @@
-//! The node messages of reclaim. A round keeps in step through its roster, and they only tell the other nodes of it.
+//! The node messages of reclaim. The nodes of a round keep in step through the roster, so a message only tells them that a round has begun.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const RPC_KEEPS_LEASES: &str = "keeps";
 const RPC_ROUND_STARTED: &str = "round";
 /// Says that a database was flushed or swapped. The response is empty, and is sent when the peer has read its locks again.
 pub const RPC_CHECK_ALL: &str = "reread";
-/// The one-way RPC that says that a round for slots has begun. It has the slot of that round's roster.
+/// The one-way RPC that says that a round for slots has begun. Its argument is the slot of that round's roster.
 const RPC_SLOT_ROUND_STARTED: &str = "slot_round";
 const CHECK_ALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node's first lock waits for its watch link, which may reconnect after the other links.
@@ -127,7 +127,7 @@ impl ReclaimPeers {
 
     /// Has this node read its locks again. Resolves when it has, or after `CHECK_ALL_TIMEOUT`.
     pub async fn check_own_locks(&self) {
-        // Such a node has no locks, and runs no task that would answer.
+        // A node that has not used locks has none to read, and runs no task that would answer.
         if !self.store.leases().is_in_use() {
             return;
         }

@@ -1,8 +1,8 @@
 //! Reclaim: writes this node's leases back to a master that may have lost them, before any node grants there.
 //!
-//! `masters` runs a `follower` for each master, which opens its epochs through an `epoch_round`. In a cluster it also runs the `slot_rounds`
-//! for the slots that have moved. Both are a `round`, in which the nodes keep in step while each runs its `redo`. A node that has just
-//! started may wait for `earlier_nodes` first. Meanwhile `upkeep` keeps the registry true.
+//! `masters` runs a `follower` for each master, which opens its epochs through an `epoch_round`. In a cluster it also runs the
+//! `slot_rounds` for the slots that have moved. Both are a `round`, in which the nodes keep in step while each runs its `redo`. A node that
+//! has just started may wait for `earlier_nodes` first. Meanwhile `upkeep` keeps the registry up to date.
 //!
 //! The `name_writer` keeps the names of the node's leases on the masters. A `successor` takes such names over: for `departed_nodes`, or at
 //! once if a node asks for that in its orderly `stop`.

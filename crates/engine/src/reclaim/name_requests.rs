@@ -54,7 +54,8 @@ impl NameRequests {
         self.status.borrow().clone()
     }
 
-    /// Names all leases, however young. Resolves when each master has stored or refused them, so not while one that has some is down.
+    /// Names all leases, however young. Resolves when each master has stored or refused its names, so it waits while a master that should
+    /// store some is down.
     pub(super) async fn store_all(&self, detail: ListDetail) -> NameStatus {
         let mut number = 0;
         self.request.send_if_modified(|request| {

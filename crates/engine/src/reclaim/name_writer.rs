@@ -1,5 +1,5 @@
 //! Keeps the names of this node's leases on the masters, so that another node can take them over whenever this one ends. Each master has
-//! the names of its own keys, and one that is slow or down delays no other's.
+//! the names of its own keys, and a master that is slow or down does not delay the other lists.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -103,7 +103,7 @@ impl<'a> NameWriter<'a> {
         self.lists.values_mut().filter(|list| list.master.is_none()).for_each(|list| list.slots = SlotSet::default());
         let leases = self.reclaimer.store.leases();
         for ledger in leases.ledgers().iter().filter(|_| !arrived.is_empty()) {
-            ledger.lock().repeat_names(|slot| arrived.contains(slot), leases.now());
+            ledger.lock().requeue_names(|slot| arrived.contains(slot), leases.now());
         }
     }
 

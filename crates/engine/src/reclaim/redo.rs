@@ -31,7 +31,7 @@ struct Progress {
     /// The number of ledgers that have been compared with the notes, and the number whose steps have been queued.
     compared: usize,
     queued: usize,
-    /// Each for one round trip, with the number of its attempt.
+    /// Each batch has the steps for one round trip, and the number of their attempt.
     batches: VecDeque<(Vec<RedoStep>, usize)>,
 }
 
@@ -41,7 +41,7 @@ pub struct Redo<'a> {
     pub totals: RecoveryTotals,
     /// Why some or all leases are unprotected.
     pub refusal: Option<StoreError>,
-    /// Of all nodes, this one included.
+    /// The notes of all nodes, this one included.
     notes: NoteSet,
     own_notes: Vec<Note>,
     unclaimed_locks: Vec<Note>,

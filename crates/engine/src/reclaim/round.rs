@@ -111,7 +111,7 @@ impl RoundRunner<'_, '_> {
                         posted.as_ref().map_or(NotesChange::None, |(node, notes)| NotesChange::Post { node, notes });
                     let (is_applied, roster, trip) =
                         self.connections.for_roster().update_roster(&edits, change).await?;
-                    self.learn_from(&roster);
+                    self.remember_members(&roster);
                     Event::Roster { is_applied, roster, trip }
                 }
                 Effect::Announce(nodes) => {
@@ -145,7 +145,7 @@ impl RoundRunner<'_, '_> {
         }
     }
 
-    /// Does without a roster what this node would do in a round on `basis`. Returns its objections.
+    /// Runs this node's part of a round on `basis` without a roster. Returns its objections.
     pub async fn run_alone(&mut self, kind: &mut impl RoundKind, basis: Basis) -> Result<Objections, StoreError> {
         let roster = Roster::default();
         let mut objections = kind.prepare(basis, &roster, self.connections, &mut self.redo).await?.objections;
@@ -161,8 +161,8 @@ impl RoundRunner<'_, '_> {
         Ok(objections)
     }
 
-    /// The next master may lack this roster, and with it the nodes that are no peers yet.
-    fn learn_from(&self, roster: &Roster) {
+    /// Remembers the round's members and adopts their fences. The next master may lack this roster, and some members may not be peers yet.
+    fn remember_members(&self, roster: &Roster) {
         if roster.round().as_ref() != Some(self.participant.round()) {
             return;
         }
@@ -173,7 +173,7 @@ impl RoundRunner<'_, '_> {
         reclaimer.adopt_fences(roster);
     }
 
-    /// Notes can reach a later master or round, so they start with the name of theirs.
+    /// Notes can survive until a later master or round, so they begin with the epoch and the number of their own round.
     fn notes_tag(&self) -> String {
         let round = self.participant.round();
         format!("numbers {} {} ", round.epoch, round.number)

@@ -29,7 +29,8 @@ use super::round::{RoundKind, RoundRunner};
 use crate::reclaim_state::RecoveryTotals;
 
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(2);
-/// The pause doubles up to this fraction of the grace period. Other nodes may be waiting for this one in a round that it has dropped.
+/// The pause doubles up to this fraction of the grace period. Other nodes may be waiting for this one in a round that it has dropped out
+/// of.
 const RETRIES_PER_GRACE: u64 = 6;
 /// The roster expires after this many grace periods without an update, and the connection is closed after one without a round.
 const ROSTER_LIFETIME_GRACES: u64 = 2;
@@ -184,7 +185,7 @@ impl<'a> SlotRounds<'a> {
         match master.keys.node_id().filter(|id| Some(*id) != host.keys.node_id()) {
             Some(id) => {
                 let connection = MasterConnection::open(host, reclaimer.store.leases().clone()).await?;
-                connections.roster_host.insert(connection).use_guest_roster(roster_slot, id, lifetime_ms);
+                connections.roster_host.insert(connection).use_slot_roster_of(roster_slot, id, lifetime_ms);
             }
             None => connections.owner.use_slot_roster(roster_slot, lifetime_ms),
         }
@@ -260,7 +261,8 @@ impl<'a> SlotRounds<'a> {
         }
     }
 
-    /// Finds the leases that the counters lack, wherever those are now. A move that has lost nothing has none.
+    /// Objects to each slot whose counter cannot be read, or is below the number of one of this node's leases. A move that has lost nothing
+    /// leaves no counter that low.
     async fn check_counters(
         &self,
         scope: &SlotScope,
@@ -290,7 +292,8 @@ impl<'a> SlotRounds<'a> {
     }
 }
 
-/// The master that keeps the roster for the slots of `master`. One whose last slots are moving cannot create keys, and uses that of another.
+/// The master that keeps the roster for the slots of `master`. A master whose last slots are moving cannot create keys, so another master
+/// keeps its roster.
 fn roster_host(router: &Rc<Router>, master: &LockMaster) -> LockMaster {
     let others = master.keys.are_all_moving().then(|| router.lock_masters());
     others.into_iter().flatten().find(|other| !other.keys.are_all_moving()).unwrap_or_else(|| master.clone())
@@ -310,7 +313,7 @@ impl RoundKind for SlotRounds<'_> {
         if scope.redoes_all {
             slots.update(|table| table.mark_suspect(&scope.slots));
         }
-        // The node that has started the round may have seen a change before this one.
+        // The node that has started the round may have seen a change that this node has yet to poll.
         if !slots.read(|table| table.objections_to(&scope)).unchecked.is_empty() {
             self.cluster.refresh_slot_map().await;
         }

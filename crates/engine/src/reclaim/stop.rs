@@ -52,7 +52,8 @@ impl OrderlyStop<'_> {
         }
         membership.begin_hand_over();
         let has_leases = leases.usage().leases > 0;
-        // An outage can also begin now. After one that has used up its time, only the masters that are up get their names.
+        // An outage can also begin now. If an earlier one has lasted until `outage_deadline`, names are stored only on the masters that are
+        // up.
         let deadline = Instant::now() + if is_down { LEAVE_TIMEOUT } else { PASS_ON_TIMEOUT };
         let deadline = if has_leases { deadline.max(outage_deadline) } else { deadline };
 
@@ -146,7 +147,8 @@ impl OrderlyStop<'_> {
         }
     }
 
-    /// Returns the peer's last answer, or `None` if it is silent. A failover makes this node write its lists again, and the peer read them.
+    /// Returns the peer's last answer, or `None` if it is silent. After a failover this node writes its lists again, and asks the peer to
+    /// read the new versions.
     async fn ask_peer(&self, peer: &Arc<str>) -> Option<Answer> {
         let mut answered = None;
         loop {
@@ -190,7 +192,7 @@ impl OrderlyStop<'_> {
         let leave_master = async |master: &LockMaster| {
             let list = status.lists.iter().find(|list| list.first_slot == master.keys.first_slot());
             let has_all = list.is_some_and(|list| list.state == ListState::Complete);
-            let was_left = self.leave_list(list, keeps_lists, sealed).await;
+            let was_left = self.keep_or_delete_list(list, keeps_lists, sealed).await;
             if is_passed_on || !is_needed || (has_all && was_left.is_ok()) {
                 return self.leave_roster(master).await;
             }
@@ -207,7 +209,7 @@ impl OrderlyStop<'_> {
         }
     }
 
-    async fn leave_list(
+    async fn keep_or_delete_list(
         &self,
         list: Option<&ListStatus>,
         is_kept: bool,

@@ -17,7 +17,7 @@ use lockgate_store::{StoreError, companion};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::router::Router;
 
-/// One chunk is read upstream while the other's keys enter the ledgers.
+/// One chunk is read upstream while the keys of another enter the ledgers.
 const CHUNKS_IN_FLIGHT_MAX: usize = 2;
 /// If a successor crashes, another one begins after this time.
 const CLAIM_LIFETIME_MS: u64 = 3000;
@@ -41,7 +41,8 @@ struct EnteredLists {
 pub(super) struct Successor<'a> {
     pub reclaimer: &'a Reclaimer,
     pub router: &'a Rc<Router>,
-    /// Lists stay upstream while this node cannot store their names, and are not read again.
+    /// The lists that this node has entered. They stay upstream until it has stored their names as its own, and are not read again
+    /// meanwhile.
     entered: RefCell<VecDeque<EnteredLists>>,
 }
 
@@ -80,7 +81,8 @@ impl<'a> Successor<'a> {
         entered.iter().find(|known| known.node == node && known.versions == versions).map(|known| known.name_count)
     }
 
-    /// Enters `lists` into the ledgers, and returns the number of names that were found and read. They are current while their node runs.
+    /// Enters `lists` into the ledgers, and returns the number of names that were found and read. `are_current` says that `node` still
+    /// runs.
     pub async fn enter(&self, node: &str, lists: &Lists, are_current: bool) -> Result<u64, StoreError> {
         if let Some(name_count) = self.entered_count(node, lists) {
             return Ok(name_count);

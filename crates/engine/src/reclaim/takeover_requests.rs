@@ -1,4 +1,5 @@
-//! The message with which a node that stops has a peer take over its lists at once. The peer answers each repeat with how far it is.
+//! The message with which a stopping node asks a peer to take over its lists at once. The node repeats it, and each answer shows the peer's
+//! progress.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use crate::peers::{PeerRpc, RpcArgs, RpcRequest, encode_number, parse_number};
 use lockgate_store::StoreError;
 use lockgate_upstream::cluster::slot::Slot;
 
-/// Has 1 if the lists have all names of the sender, and then each list's slot (empty outside a cluster) and version. The response is an
-/// [`Answer`].
+/// The first argument is 1 if the lists have all names of the sender. Then come each list's slot (empty outside a cluster) and version. The
+/// response is an [`Answer`].
 pub(super) const RPC_TAKE_OVER: &str = "take_over";
 /// The first format that knows that message.
 pub(super) const TAKEOVER_FORMAT: u64 = 5;
@@ -22,7 +23,7 @@ const REQUESTS_MAX: usize = 256;
 /// The version of each list of a node, by the list's slot.
 pub(super) type ListVersions = Vec<(Option<Slot>, u64)>;
 
-/// The numbers are sent.
+/// The discriminants are sent to peers, so they must not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Answer {
     Refused = 0,
@@ -113,7 +114,7 @@ impl TakeoverRequests {
                 Err(error) if error.is_permanent_refusal() && !error.is_caused_by_move() => {
                     requests[at].2 = Answer::Refused
                 }
-                // The next repeat begins again.
+                // The sender's next repeat of the request starts the takeover again.
                 Err(_) => _ = requests.remove(at),
             }
         }

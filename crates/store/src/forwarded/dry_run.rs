@@ -1,4 +1,4 @@
-//! Answers the reads around a command from what its keys are known to hold, and records them as if a master had. No I/O.
+//! Simulates the reads around a command from the known content of its keys, and records the results like a master's replies. No I/O.
 
 use lockgate_core::domain::LockKey;
 use lockgate_core::fair::{KeyKind, KeyProbe};

@@ -22,7 +22,7 @@ const READ_GAP_MAX_MS: u64 = 100;
 pub enum HoldEvidence {
     /// The key exists afterwards.
     Exists,
-    /// It exists afterwards, and did not before.
+    /// The key exists afterwards, and did not before.
     Created,
     /// It exists, and was not stored as data through this node.
     Renewal,
@@ -134,7 +134,7 @@ pub struct WriteEffect {
     pub released_holders: u32,
     /// The upstream's error, if it has denied a read.
     pub denial: Option<String>,
-    /// The command has changed the key, or has used one whose changes the reads cannot show.
+    /// The command has changed the key, or has used a key whose changes the reads cannot show.
     pub shows_write: bool,
 }
 
@@ -155,7 +155,7 @@ impl WriteEffect {
         self.has_same_value() && left_ms(&self.before) <= left_ms(&self.after) + READ_GAP_MAX_MS
     }
 
-    /// Drops the reads that have taken a hash or sorted set for a string. The numbered read and the node's lease show its holders.
+    /// Drops the reads that have mistaken a hash or sorted set for a string. The numbered read and the node's lease show its holders.
     fn drop_reads_of_other_type(&mut self, key: &ObservedKey) {
         self.before.take_if(|read| read.kind == KeyKind::Other && key.is_before_only_compared);
         self.after.take_if(|read| read.kind == KeyKind::Other && key.after <= KeyRead::Value);

@@ -123,7 +123,7 @@ impl ObservedWrite {
         self.probe(|key| key.before, service).await
     }
 
-    /// Makes the numbered reads that are `None` in `reads`, and records all.
+    /// Makes the numbered read of each key whose entry in `reads` is `None`, and then records all reads.
     async fn complete_and_record(
         &self,
         runner: &ScriptRunner,

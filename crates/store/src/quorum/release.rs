@@ -90,7 +90,8 @@ impl QuorumKey<'_> {
     }
 }
 
-/// A minority of the masters may have missed that the grant's fence was raised. 0 if the hold had no fence.
+/// The fence of the released hold, or 0 if it had none. The highest counts, because a minority of the masters may have missed that the
+/// grant's fence was raised.
 fn highest_ended_fence(votes: &Votes) -> Fence {
     let ended = votes.iter().filter(|vote| vote.hold_state == HoldState::Matched);
     let fences = ended.filter_map(|vote| Some(LockValue::parse(&vote.previous_hold.as_ref()?.value)?.fence.0));

@@ -99,10 +99,10 @@ impl MasterConnection {
         (self.roster_keys, self.roster_lifetime_ms) = (companion::slot_roster_keys(steady_slot), Some(lifetime_ms));
     }
 
-    /// Like [`Self::use_slot_roster`], for the rounds of another master, which has the ID `guest_id`.
-    pub fn use_guest_roster(&mut self, steady_slot: Slot, guest_id: &str, lifetime_ms: u64) {
+    /// Like [`Self::use_slot_roster`], for the rounds of another master, which has the ID `master_id`.
+    pub fn use_slot_roster_of(&mut self, steady_slot: Slot, master_id: &str, lifetime_ms: u64) {
         self.use_slot_roster(steady_slot, lifetime_ms);
-        self.roster_keys.iter_mut().for_each(|key| key.extend_from_slice(format!(":{guest_id}").as_bytes()));
+        self.roster_keys.iter_mut().for_each(|key| key.extend_from_slice(format!(":{master_id}").as_bytes()));
     }
 
     /// Returns the master's identity and the text of `INFO replication`.
@@ -241,7 +241,7 @@ impl MasterConnection {
         self.receive().await
     }
 
-    /// Queues the encoded `request`, whose keys may have moved to this master.
+    /// Queues the encoded `request`, behind an `ASKING` if this master imports the slots of its keys.
     pub(super) fn send_on_keys(&mut self, request: &[u8]) {
         if self.is_importer {
             self.send(&[b"ASKING"]);

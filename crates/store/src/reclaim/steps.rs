@@ -56,7 +56,8 @@ impl MasterConnection {
         CounterId { slot: if self.has_slots { counter.slot } else { 0 }, ..counter }
     }
 
-    /// Returns the value of each of `counters`, which are sorted, or the redirect for it. It is 0 for one that is missing or damaged.
+    /// Returns the value of each of `counters`, which are sorted, or the redirect for it. A counter that is missing or damaged has the
+    /// value 0.
     pub async fn read_counters(&mut self, counters: &[CounterId]) -> Result<Vec<Result<u64>>> {
         let replies = self.call_on_counters(counters, |key| crate::reply::command_to_resp(&[b"GET", key])).await?;
         let value = |reply: Result<Reply>| match reply {
@@ -78,7 +79,7 @@ impl MasterConnection {
         self.call_on_counters(counters, encode).await.map(drop)
     }
 
-    /// Pipelines the request that `encode` returns for the key of each counter. A refusal fails only its own.
+    /// Pipelines the request that `encode` returns for the key of each counter. A refusal fails only the request that was refused.
     async fn call_on_counters(
         &mut self,
         counters: &[CounterId],

@@ -106,7 +106,8 @@ impl StoredNames<'_> {
         self.on_chunks(b"DEL", numbers, &[]).await.map(drop)
     }
 
-    /// The entry goes last. A node that was only paused then finds it missing, whatever it has appended meanwhile.
+    /// Deletes the roster's entry after the chunks. If the list's node was only paused, it then finds its entry missing, whatever it has
+    /// appended meanwhile.
     pub async fn delete_list(&self, chunks: Range<usize>) -> Result<()> {
         self.delete_chunks(chunks).await?;
         self.on_roster(b"HDEL", &StoredList::fields(self.node).each_ref().map(String::as_bytes)).await.map(drop)
@@ -130,7 +131,7 @@ impl StoredNames<'_> {
         }
         let is_own =
             matches!(call(&self.service, &[b"GET", &key]).await?, Reply::Text(name) if name == successor.as_bytes());
-        // A value that lasts longer is no node's claim, and would keep all of them waiting.
+        // A key that outlasts `lifetime_ms` is no node's claim, and would keep all nodes waiting.
         let left_ms = call(&self.service, &[b"PTTL", &key]).await?.as_integer()?;
         let is_free = is_own || left_ms == -1 || left_ms.unsigned_abs() > lifetime_ms;
         if is_free {

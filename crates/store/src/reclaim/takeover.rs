@@ -1,4 +1,4 @@
-//! Enters the keys into the ledgers that another node has named.
+//! Reads the keys that another node has named, and enters them into the ledgers.
 
 use futures_util::future::join_all;
 
@@ -10,8 +10,8 @@ use lockgate_core::reclaim::{Chunk, KeyState, StoredName};
 use lockgate_upstream::call::caller::LinkCaller;
 
 impl ReclaimStore<'_> {
-    /// Returns the number of names that are dealt with, which leaves out the keys that this node may not read. `service_in` returns
-    /// Lockgate's own caller in a database. See [`StoredName::origin_of`] for `is_current`.
+    /// Returns the number of names in `chunk`, less those whose keys this node may not read. `service_in` returns Lockgate's own caller in
+    /// a database. See [`StoredName::origin_of`] for `is_current`.
     pub async fn take_over(
         &self,
         chunk: Chunk,
@@ -35,7 +35,7 @@ impl ReclaimStore<'_> {
         let read = async |names: &[StoredName]| (names.len(), self.read_named(names, is_current, &service_in).await);
         for (len, outcome) in join_all(groups.map(read)).await {
             match outcome {
-                // Such a key must not keep this node from the others.
+                // A key that this node may not read must not stop the takeover of the others.
                 Err(error) if error.is_permanent_refusal() && !error.is_redirect() => count -= len as u64,
                 outcome => outcome?,
             }

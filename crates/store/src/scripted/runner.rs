@@ -121,7 +121,7 @@ impl ScriptRunner {
             match caller.admission(key) {
                 Admission::Ungated => return Ok(Admitted { caller, epoch: None, was_held_back }),
                 Admission::Epoch(epoch) if epoch.is_open() => {
-                    // The router would notice that too, but only when the call has run.
+                    // The router would also notice that the move has ended, but only when the call has run.
                     if !(epoch.is_moving(key) && caller.has_move_ended(key).await) {
                         return Ok(Admitted { caller, epoch: Some(epoch), was_held_back });
                     }

@@ -335,8 +335,8 @@ impl<C: Caller> ScriptedStore<'_, C> {
         })
     }
 
-    /// Runs each call of a batch again that has met a group. A session's calls in flight on one key are one, or only `SET NX` calls, so
-    /// none is overtaken by a call that depends on it.
+    /// Repeats each call of a batch that has met a group. On one key, a session has either a single call in flight or only `SET NX` calls,
+    /// so no repeated call is overtaken by a call that depends on it.
     async fn repeat_calls_on_groups(
         &self,
         calls: &[BatchScriptCall<'_>],

@@ -9,7 +9,7 @@ impl Participant {
         let peers = node.lease_keepers();
         self.has_started_round = self.subject.needs_new_round(&self.roster, &self.name, restores);
         let mut edits = Vec::new();
-        // Whether the round is complete decides whether a new one is late, so that must not change unseen.
+        // A new round is late if the listed one is complete, so the update must fail if that round has been completed since the read.
         let is_listed = self.roster.round().is_some_and(|round| round.epoch == self.round_name());
         if !(is_listed && self.roster.phase_of(&self.name) == Some(Phase::Expected)) {
             edits.extend(self.roster.require_incomplete());
@@ -40,19 +40,19 @@ impl Participant {
 
     fn start_round(&self, peers: &[String], node: &impl LocalNode) -> (Round, Vec<RosterEdit>) {
         let fences = node.fences();
-        let (is_afresh, first_fence) = match &self.subject {
+        let (starts_over, first_fence) = match &self.subject {
             Subject::NewEpoch(epoch) | Subject::OpenEpoch(epoch) => {
-                // Only the roster shows a node that has just started that there was a failover.
+                // A node that has just started can learn of a failover only from the roster.
                 let follows_other_epoch = self.roster.round().is_some() && !epoch.is_listed(&self.roster);
                 (
-                    epoch.is_return(&self.roster),
+                    epoch.has_returned(&self.roster),
                     if follows_other_epoch || epoch.has_failed_over { fences.floor } else { 0 },
                 )
             }
             Subject::Slots(_) => (true, fences.floor),
         };
         let (round, mut edits) = self.roster.start_round(
-            (self.round_name(), is_afresh),
+            (self.round_name(), starts_over),
             peers,
             (first_fence, fences.offset_us),
             fences.min_trusted,
@@ -69,7 +69,7 @@ impl Participant {
         let stopped = self.roster.nodes().map(|(other, _)| other).filter(|other| node.has_stopped(other));
         let mut edits: Vec<RosterEdit> = stopped.map(|other| self.roster.remove_node(other)).collect();
         edits.extend(self.roster.make_room());
-        // The edit would fail on a count that is still being written, so only those of nodes that are gone are removed.
+        // Removing a count that its node still updates would fail the whole update, so only the counts of departed nodes are removed.
         edits.extend(self.roster.remove_lease_counts(|other| {
             other != self.name && self.roster.phase_of(other).is_none() && !peers.iter().any(|peer| peer == other)
         }));

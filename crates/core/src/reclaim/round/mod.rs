@@ -29,7 +29,7 @@ const PROGRESS_REPORTS_PER_GRACE: u64 = 8;
 const POLL_PAUSE_MAX_MS: u64 = 20;
 /// The pause between two reads of the roster is this fraction of the time waited, so a short wait ends promptly.
 const POLL_PAUSE_DIVISOR: u64 = 8;
-/// The nodes that have not joined are reminded after this time. It doubles up to a fraction of the grace period.
+/// The nodes that have not joined are reminded after this time. The pause between reminders doubles, up to a fraction of the grace period.
 const FIRST_REMINDER_MS: u64 = 30;
 const REMINDERS_PER_GRACE: u64 = 6;
 
@@ -59,7 +59,7 @@ pub struct FenceState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoteList {
     Records,
-    /// Its locks on keys that another node has noted as unclaimed or omitted.
+    /// The node's locks on keys that another node has noted as unclaimed or omitted.
     UnclaimedLocks,
 }
 
@@ -109,16 +109,16 @@ pub enum Event {
 pub struct Preparation {
     /// The node has records that the round has to compare with those of the others.
     pub restores: bool,
-    /// Its notes lack something that it has acknowledged.
+    /// The node's notes lack a write that it has acknowledged.
     pub is_incomplete: bool,
     pub objections: Objections,
-    /// The nodes without which it has opened some of the round's slots.
+    /// The nodes that were silent when this node opened some of the round's slots, each with the round that it has missed.
     pub missed_rounds: Vec<(String, MissedRound)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// Every node is done or silent. The epoch or the slots may be opened, except for these.
+    /// Every node is done or silent. The epoch or the slots may be opened, except for the slots with objections.
     Complete(Objections),
     /// Other nodes are recovering an epoch that is open here, so this node has to close it and take part again.
     Outdated,
@@ -157,9 +157,9 @@ pub struct Participant {
     basis: Basis,
     /// The round that this node has joined, or is joining.
     round: Round,
-    /// It differs from the roster's only while an update is under way.
+    /// This node's record. It differs from the copy in the roster only while an update is under way.
     record: NodeRecord,
-    /// This node's own. They are in the roster before it reports the phase in which they arose.
+    /// This node's objections. Each is in the roster by the time that the node reports the phase in which it arose.
     objections: Objections,
     has_started_round: bool,
     /// The last round in which this node has asked for new notes. Two late nodes would otherwise keep asking each other.
@@ -308,7 +308,7 @@ impl Participant {
         if self.roster.nodes_before(self.record.phase).next().is_none() {
             return self.on_phase_complete(node);
         }
-        if self.take_reminder(node.now()) {
+        if self.advance_reminders(node.now()) {
             return self.announce();
         }
         if self.is_progress_due(node.now()) {
@@ -322,9 +322,10 @@ impl Participant {
         self.await_result(State::Waiting, Effect::Update { pause_ms, edits, notes: None })
     }
 
-    /// Whether it is this node's turn to remind those that have not joined. An open node learns of a round only by message, and one that
-    /// is reconnecting misses some. The members take turns, so the messages do not grow with their number, and none of them is needed.
-    fn take_reminder(&mut self, now: MonotonicTime) -> bool {
+    /// Schedules the next reminder if one is due, and returns whether it is this node's turn to send the due one. An open node learns of a
+    /// round only by message, and misses messages while it reconnects. The members take turns, so more members send no more messages, and
+    /// the reminders depend on no single member.
+    fn advance_reminders(&mut self, now: MonotonicTime) -> bool {
         let (due_at, count) = self.reminders;
         if now < due_at || self.roster.nodes_before(Phase::Noted).next().is_none() {
             return false;
@@ -382,7 +383,8 @@ impl Participant {
         self.await_result(State::Renewing, Effect::Update { pause_ms: 0, edits, notes: None })
     }
 
-    /// `None` unless other nodes have granted without this one. They may have forgotten those holds since, or taken them with them.
+    /// `None` unless other nodes have granted without this one. Their notes may lack those holds, if they have since forgotten them or
+    /// ended.
     fn late_trust(&self, node: &impl LocalNode) -> Option<Trust> {
         let MissedRound { first_fence, at_s } = match self.basis {
             Basis::Late => {
@@ -395,7 +397,8 @@ impl Participant {
         Some(Trust::Late { first_fence, is_informed })
     }
 
-    /// Released values go first, on all nodes: a token that was released can have been used again through another node.
+    /// All nodes delete released values before any node restores a lock: a token that was released can have been used again through another
+    /// node.
     fn on_redone(&mut self, phase: RedoPhase, is_finished: bool, node: &impl LocalNode) -> Effect {
         if is_finished {
             self.waiting_since = node.now();

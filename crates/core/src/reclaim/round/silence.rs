@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use crate::domain::MonotonicTime;
 use crate::reclaim::roster::{NodeRecord, Phase, Roster, RosterEdit};
 
-/// The time between two reads of the roster counts up to this fraction of the grace period, or `GAP_COUNTED_MIN_MS` if that is more.
+/// A gap between two reads of the roster adds at most this fraction of the grace period to a node's silence. That limit is never below
+/// `GAP_COUNTED_MIN_MS`.
 const GAP_COUNTED_DIVISOR: u64 = 8;
 const GAP_COUNTED_MIN_MS: u64 = 40;
 

@@ -1,4 +1,4 @@
-//! What a node takes part in a round for, and how it enters the round that it finds in the roster.
+//! Why a node takes part in a round, and how it enters the round that it finds in the roster.
 
 use crate::reclaim::roster::{Phase, Roster};
 use crate::reclaim::scope::SlotScope;
@@ -19,7 +19,8 @@ pub struct EpochFacts {
     pub has_failed_over: bool,
     /// Outside a cluster, the last epoch that this node has opened.
     pub last_opened: Option<OpenedEpoch>,
-    /// The first fence of the round that this node had completed on this master before it last left it, if the roster still listed that.
+    /// Set if this node's first read of the roster showed it as done already, from an earlier time on this master: that round's first
+    /// fence.
     pub earlier_round: Option<u64>,
 }
 
@@ -38,9 +39,9 @@ pub enum Subject {
 pub enum Basis {
     /// Those above the master's counters.
     AboveCounters,
-    /// All, because this node is late, and the other nodes have raised the counters.
+    /// All records, because this node is late, and the other nodes have raised the counters.
     Late,
-    /// All, for a node that is late.
+    /// All records, because another node is late and needs the notes.
     ForLateNode,
     Nothing,
     Slots(SlotScope),
@@ -49,7 +50,8 @@ pub enum Basis {
 /// How a node that has read the roster goes on.
 pub(super) enum Entry {
     Join(Basis),
-    /// It is listed as done, and waits with the others. Nobody else may be waiting, as after a flush, and a node that starts would have to.
+    /// The node is listed as done, and waits for the round to complete, marking nodes as silent. After a flush no other node may be doing
+    /// that, and the next node that starts would have to.
     Watch,
     /// Other nodes recover this open epoch from the start.
     Outdated,
@@ -63,7 +65,7 @@ impl EpochFacts {
     }
 
     /// Whether this node has been on another master since the listed round, as when a name moves to another server and back.
-    pub(super) fn is_return(&self, roster: &Roster) -> bool {
+    pub(super) fn has_returned(&self, roster: &Roster) -> bool {
         let Some((listed, last)) = roster.round().zip(self.last_opened.as_ref()) else { return false };
         // A later epoch has lower fences too, if it was opened by nodes that knew of no earlier one.
         let is_listed_later =
@@ -74,8 +76,8 @@ impl EpochFacts {
         self.is_listed(roster) && roster.has_been_completed() && (has_opened_later_epoch || was_done_before)
     }
 
-    /// Whether other nodes recover this master as if no node had opened it. Either the epoch [is a return](Self::is_return) for them, or a
-    /// flush has deleted the round before they saw it complete.
+    /// Whether other nodes recover this master as if no node had opened it. Either they [have returned](Self::has_returned) to this master,
+    /// or a flush has deleted the round before they saw it complete.
     fn is_recovered_again(&self, roster: &Roster) -> bool {
         let Some((listed, last)) = roster.round().zip(self.last_opened.as_ref()) else { return false };
         let is_recovery = listed.first_fence > last.first_fence || roster.has_restoring_node();
@@ -92,7 +94,7 @@ impl Subject {
     pub(super) fn entry(&self, roster: &Roster, me: &str) -> Entry {
         match self {
             Subject::NewEpoch(epoch) => {
-                let is_late = epoch.is_listed(roster) && !epoch.is_return(roster) && roster.has_been_completed();
+                let is_late = epoch.is_listed(roster) && !epoch.has_returned(roster) && roster.has_been_completed();
                 Entry::Join(if is_late { Basis::Late } else { Basis::AboveCounters })
             }
             Subject::OpenEpoch(epoch) if !epoch.is_listed(roster) => Entry::Join(Basis::Nothing),
@@ -114,7 +116,7 @@ impl Subject {
         match self {
             Subject::NewEpoch(epoch) => {
                 let can_join = roster.phase_of(me) == Some(Phase::Expected) && !roster.may_lack_notes();
-                !epoch.is_listed(roster) || epoch.is_return(roster) || (restores && !can_join)
+                !epoch.is_listed(roster) || epoch.has_returned(roster) || (restores && !can_join)
             }
             Subject::OpenEpoch(epoch) => !epoch.is_listed(roster),
             // A node that is not listed has granted nothing that the others know of, unless it restores.

@@ -1,4 +1,4 @@
-//! The leases that no running node may know, and the slots that may have lost them.
+//! Restart guards. Each stands for leases that may be unknown to all running nodes, and lists the slots that may have lost them.
 //!
 //! A guard begins without slots when a grantor disappears. Each recovery during its time adds the recovered slots, and nothing new is
 //! granted in those. Every node and every master has all guards, so a guard outlasts a further failover and follows a slot that moves.
@@ -41,7 +41,7 @@ pub struct GuardStatus {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Guards {
     by_id: BTreeMap<u64, Guard>,
-    /// Those that a register has dropped. Another register must not bring them back.
+    /// The IDs of the guards that a register has dropped, or that were merged. Another register must not bring them back.
     ended_ids: BTreeSet<u64>,
 }
 
@@ -69,7 +69,7 @@ impl Guards {
         self.by_id.values_mut().for_each(|guard| guard.slots.extend_from(slots));
     }
 
-    /// Adopts the guards of a register. `earlier` is what it had at the last reading.
+    /// Adopts the guards of a register. `earlier` has that register's guards as of the previous read.
     pub fn adopt(&mut self, stored: &StoredGuards, earlier: &StoredGuards, clock: MasterClock) {
         earlier.keys().filter(|id| !stored.contains_key(id)).for_each(|id| self.end(*id));
         for (id, guard) in stored.iter().filter(|(_, guard)| guard.until_unix_ms > clock.unix_ms) {
@@ -111,7 +111,7 @@ impl Guards {
         self.by_id.retain(|_, guard| guard.until > now);
     }
 
-    /// What a register that has `stored` should have.
+    /// The guards to write to a register that now has `stored`.
     pub fn to_stored(&self, stored: &StoredGuards, clock: MasterClock) -> StoredGuards {
         let mut wanted = stored.clone();
         wanted.retain(|id, guard| {

@@ -38,9 +38,9 @@ pub struct MasterFacts {
     pub is_confirmed: bool,
     /// Some slots of the cluster still await a recovery.
     pub may_have_lost_keys: bool,
-    /// The master has had its present epoch at least since then, and for `earlier_age_ms` before.
+    /// The master's present epoch began at least `age_when_seen_ms` before this time.
     pub seen_at: MonotonicTime,
-    pub earlier_age_ms: u64,
+    pub age_when_seen_ms: u64,
     pub was_promoted: bool,
     pub clock: MasterClock,
 }

@@ -42,7 +42,7 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
     }
 
     fn plan(mut self) -> Plan {
-        // A guard counts from the time at which the nodes of a former master have stopped, which is certain only once this one is confirmed.
+        // A guard must not begin while nodes can still grant on a former master. That is ruled out only once this master is confirmed.
         if self.unsettled().next().is_some() && !self.master.is_confirmed {
             return Plan::default();
         }
@@ -90,7 +90,7 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         }
     }
 
-    /// Whether the other grantors know this node, or one that does. Otherwise one of them has to admit it.
+    /// Whether the other grantors know this node, or know a node that knows it. Otherwise a grantor has to admit this node.
     fn is_grantor(&self, own: Option<&Grantor>) -> bool {
         let is_informed = || self.state.is_informed(&self.master.slots, self.node);
         match own.map(|own| own.standing) {
@@ -104,7 +104,7 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
     }
 
     fn serve(&mut self, own: Option<&Grantor>) -> Standing {
-        // The node that has admitted this one had decided the guards of all recoveries until then.
+        // The grantor that admitted this node had already decided the guards for all recoveries before this node asked to join.
         let decided_count = self.registration.joined.map_or(0, |(_, recovery_count)| recovery_count);
         let undecided: Vec<&Unsettled> =
             self.unsettled().filter(|unsettled| unsettled.number > decided_count).collect();
@@ -215,8 +215,8 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         if !self.master.is_confirmed || !are_all_gone || (unknown_leases_ms > 0 && self.may_get_informed_node()) {
             return Standing::Joining;
         }
-        // A silent grantor may only be paused, and would recover the next master without knowing this node. It does not if it knows a
-        // grantor that has ended, or has been out of touch for its longest lease.
+        // A silent grantor may only be paused, and would recover the next master without knowing this node. That is ruled out if it knows a
+        // grantor that has ended, or once it has been out of touch for its longest lease.
         let is_ended_grantor =
             |grantor: &(&String, &Observed)| grantor.1.grantor.standing == Standing::Admitted && has_ended(grantor);
         let needs_guard = !self.register.is_settled() || !grantors.iter().any(is_ended_grantor);
@@ -237,14 +237,14 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         Standing::Admitted
     }
 
-    /// For how much longer nodes that this one does not know may have leases from before the master's epoch.
+    /// How much longer leases from before the master's epoch can last, if they belong to nodes that this one does not know.
     fn unknown_leases_ms(&self) -> u64 {
         if self.registration.has_been_settled {
             return 0;
         }
-        let MasterFacts { seen_at, earlier_age_ms, was_promoted, clock, .. } = *self.master;
+        let MasterFacts { seen_at, age_when_seen_ms, was_promoted, clock, .. } = *self.master;
         let roster = self.register.roster();
-        let by_server_ms = earlier_age_ms + self.node.now().micros_since(seen_at) / 1000;
+        let by_server_ms = age_when_seen_ms + self.node.now().micros_since(seen_at) / 1000;
         let by_roster_ms = roster.first_round_at_s().map_or(0, |at_s| clock.unix_ms.saturating_sub((at_s + 1) * 1000));
         // The nodes may have come back to a master that has been running all along.
         let has_failed_over = roster.round_state().first_fence > 0;

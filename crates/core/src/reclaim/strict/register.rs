@@ -15,14 +15,14 @@ const LENGTH_MAX_MS: u64 = 366 * 86_400_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// It waits for a grantor to take note of it.
+    /// The node waits for a grantor to admit it.
     Joining,
     Admitted,
-    /// Another node knows it from an earlier register, and it has yet to show up in this one.
+    /// The node is known from an earlier register, and has yet to write its own entry in this one.
     Expected,
-    /// It has stored the names of its leases, and no node has taken them over yet.
+    /// The node has stored the names of its leases, and no node has taken them over yet.
     Stopped,
-    /// It has stopped, and none of its leases depends on it.
+    /// The node has stopped, and either has no leases or another node has them.
     Left,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct StoredGuard {
 
 pub(super) type StoredGuards = BTreeMap<u64, StoredGuard>;
 
-/// Each value begins with a tag for the master's data. One with another tag has come from before a failover, and counts as absent.
+/// Each value begins with a tag for the master's data. A value with another tag is from before a failover, and counts as absent.
 #[derive(Debug, Clone)]
 pub(super) struct Register {
     roster: Roster,
@@ -126,7 +126,7 @@ impl Register {
         fields.filter(|(_, value)| self.current(value).and_then(Grantor::parse).is_none()).map(|(node, _)| node)
     }
 
-    /// The longest lease of which any field tells, whatever its tag.
+    /// The longest lease or guard in any field, whatever the field's tag.
     pub fn longest_lease_ms(&self) -> u64 {
         let grantors = self.roster.fields_by_node(GRANTOR_FIELD_PREFIX);
         let leases = grantors.filter_map(|(_, value)| Some(Grantor::parse(split_tag(value)?.1)?.lease_max_ms));

@@ -7,7 +7,7 @@ use crate::domain::MonotonicTime;
 use crate::reclaim::round::RoundTrip;
 use crate::reclaim::slot_set::SlotSet;
 
-/// The time between two readings counts up to this fraction of the grace period, so that a master's stall is nobody's silence.
+/// A gap between two reads counts as at most this fraction of the grace period, so that a master's stall makes no node look silent.
 const GAP_COUNTED_DIVISOR: u64 = 4;
 
 pub(super) type Grantors = BTreeMap<String, Grantor>;
@@ -22,18 +22,18 @@ pub(super) struct Observed {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Registration {
-    /// Empty once this node has left it.
+    /// Empty once this node has left the epoch.
     pub epoch: String,
     /// The latest reading, and the slot of its roster.
     pub register: Option<(Register, Option<u16>)>,
     pub others: BTreeMap<String, Observed>,
     /// The grantors that a flush or a move of the roster has dropped, until this node has listed them again.
     pub unlisted: Grantors,
-    /// The slots whose grantors this registration knows. They stay until another one takes them over.
+    /// The slots whose grantors this registration knows. A slot stays here until another registration takes it over.
     pub slots: SlotSet,
     /// Until then no other node can have removed this one.
     pub valid_until: MonotonicTime,
-    /// When this node was last a grantor of a master that was known to be the master.
+    /// When this node last refreshed its entry as a grantor while the master was confirmed.
     pub confirmed_at: Option<MonotonicTime>,
     pub refreshed_at: Option<MonotonicTime>,
     /// When this node asked to be admitted, and how many recoveries it had had by then.

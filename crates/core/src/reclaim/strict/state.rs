@@ -89,7 +89,7 @@ impl StrictState {
     }
 
     pub fn register(&mut self, epoch: &str) -> RegistrationId {
-        // One that has ended is needed only while it has slots.
+        // A registration whose epoch has ended is needed only while it has slots.
         self.registrations.retain(|_, known| !known.slots.is_empty() || !known.epoch.is_empty());
         self.registration_count += 1;
         let id = RegistrationId(self.registration_count);
@@ -97,7 +97,7 @@ impl StrictState {
         id
     }
 
-    /// Says that this node has left the epoch. It remembers the grantors until their slots are settled elsewhere.
+    /// Records that this node has left the epoch. The registration keeps the grantors until their slots are settled elsewhere.
     pub fn unregister(&mut self, id: RegistrationId) {
         self.registrations.entry(id).and_modify(|known| (known.epoch, known.register) = Default::default());
     }
@@ -140,7 +140,7 @@ impl StrictState {
         node.lease_max_ms().max(self.leases_until.micros_since(node.now()).div_ceil(1000))
     }
 
-    /// Takes the reply to the update of `plan`.
+    /// Handles the master's reply to the edits of `plan`.
     pub fn on_reply(
         &mut self,
         id: RegistrationId,
@@ -155,7 +155,7 @@ impl StrictState {
             return;
         };
         let tag_of = |known: &Registration| known.register.as_ref().map(|(register, _)| register.tag.clone());
-        // An update that has crossed a flush or a new round has written fields that nobody reads.
+        // If a flush or a new round has changed the tag meanwhile, the update has written fields that nobody reads.
         if is_applied && tag_of(&self.registrations[&id]).as_ref() == Some(&register.tag) {
             self.commit(id, plan, master);
         }

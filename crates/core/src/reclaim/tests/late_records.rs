@@ -58,7 +58,7 @@ fn a_lock_that_seems_to_have_run_out_is_known_again_by_one_of_its_holders() {
     assert_eq!(restore(&mut [node]), Some(rest));
 }
 
-/// The peer takes the key for data, and its round is interrupted before it has read the claim.
+/// The peer treats the key as data, and its round is interrupted before it has read the claim.
 #[test]
 fn a_lease_that_has_run_out_still_claims_its_key_for_a_peer_in_the_next_round() {
     let mut nodes = [ledger_with_expired(ANN), ledger(&[(20, Leave(ANN))])];

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use crate::peers::{RPC_RESPONSE_BYTES_MAX, RpcArgs, encode_number, parse_number};
 use crate::reclaim::records::{all_records, collect_notes};
 
-/// Has the ID of the loss, the slots (two bytes each), and 2 to get notes. The response is 1 if the peer has restored its leases there,
-/// followed by its notes if those were asked for and fit.
+/// The arguments are the ID of the loss, the slots (two bytes each), and 2 to get notes. The response is 1 if the peer has restored its
+/// leases there, followed by its notes if those were asked for and fit.
 pub const RPC_LOST_SLOTS: &str = "slots";
 const NOTES_MAX: usize = RPC_RESPONSE_BYTES_MAX / 2 / NOTE_BYTES;
 /// This many IDs are remembered, so that a slower peer's message does not close the slots again.

@@ -20,7 +20,7 @@ pub struct Answers {
     pub notes: Vec<u8>,
 }
 
-/// One loss of which this node tells those peers. A new ID would make them start again.
+/// One loss that this node reports to its peers of format 4. Repeats keep the ID, because a new ID makes those peers start again.
 #[derive(Default)]
 pub struct SlotExchange {
     id: u64,

@@ -7,7 +7,7 @@ use lockgate_core::reclaim::{INHERITANCE_FIELDS, Ledger};
 use lockgate_store::Store;
 use lockgate_upstream::epoch::EpochGate;
 
-/// Has the sender's open epochs, released tokens, and then records. The response is an [`Inheritance`].
+/// The arguments are the sender's open epochs, released tokens, and then records. The response is an [`Inheritance`].
 const RPC_INHERIT_RECORDS: &str = "records";
 
 /// What a peer answers to a stopping node's records.

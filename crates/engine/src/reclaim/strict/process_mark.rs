@@ -1,5 +1,5 @@
-//! Lets a node that starts tell an earlier one on its host that has crashed from one that is only paused. Each node holds a name in the
-//! kernel's abstract socket namespace, which is freed when its process ends. Nothing is ever sent there.
+//! Lets a node find out whether an earlier node on its host has crashed or is only paused. Each node holds a name in the kernel's abstract
+//! socket namespace, which is freed when its process ends. Nothing is ever sent there.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;

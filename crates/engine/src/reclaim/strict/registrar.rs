@@ -21,7 +21,7 @@ use crate::reclaim::lookup::master_at;
 use crate::reclaim::reclaimer::Reclaimer;
 use crate::strict_status::Obstacle;
 
-/// While a node waits for another one or retries, the pause doubles from the first of these to the second.
+/// While a node waits for another one or retries, the pause grows from `PAUSE_MIN` to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
@@ -32,7 +32,7 @@ struct Registrar<'a> {
     gate: &'a StrictGate,
     epoch: Arc<Epoch>,
     id: RegistrationId,
-    /// With the slot of the roster that it leads to.
+    /// The connection, and the slot of the roster that it was opened for.
     connection: Option<(MasterConnection, Option<Slot>)>,
     facts: MasterFacts,
 }
@@ -132,7 +132,7 @@ impl Registrar<'_> {
         let mut connection = MasterConnection::open(master, self.reclaimer.store.leases().clone()).await?;
         verify(&mut connection, &self.epoch.identity).await?;
         let age = connection.time_as_master(&self.epoch.identity).await?.unwrap_or_default();
-        self.facts.earlier_age_ms = u64::try_from(age.as_millis()).unwrap_or(0);
+        self.facts.age_when_seen_ms = u64::try_from(age.as_millis()).unwrap_or(0);
         (self.facts.seen_at, self.facts.was_promoted) = (self.gate.now(), self.epoch.identity.was_promoted());
         Ok(connection)
     }

@@ -13,7 +13,7 @@ use crate::settings::LockSettings;
 
 /// Says that a register has changed. The response is empty, and is sent when the peer has read all registers again.
 pub(super) const RPC_READ_REGISTERS: &str = "grantors";
-/// Further requests are served, but not answered.
+/// Beyond this number of waiting peers, a request still makes this node read the registers, but gets no response.
 const WAITING_PEERS_MAX: usize = 256;
 
 pub struct Registrars {
@@ -24,9 +24,9 @@ pub struct Registrars {
 #[derive(Default)]
 pub(super) struct Progress {
     pub departure: Option<Departure>,
-    /// By the address of the master: when its register was last asked for, and which departure it had then.
+    /// For each master's address: when the latest read of its register was sent, and the departure that this node's entry had then.
     pub readings: BTreeMap<String, (MonotonicTime, Option<Departure>)>,
-    /// The peers that await a reading after that time, with their request IDs.
+    /// The peers that wait until all registers have been read again: the time of each request, its sender and its ID.
     waiting_peers: Vec<(MonotonicTime, String, u64)>,
 }
 
