@@ -1,4 +1,4 @@
-//! The nodes that rounds for slots have gone on without. The roster of those rounds soon expires, so each node remembers them. No I/O.
+//! The nodes that have missed rounds for slots. The roster of such a round soon expires, so each node remembers them itself. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ const NODES_MAX: usize = 256;
 
 #[derive(Debug)]
 struct MissedNode {
-    /// When it was last marked silent, unless it has taken part since.
+    /// When the node was last marked silent. `None` if it has taken part in a round since.
     silent_at: Option<MonotonicTime>,
-    /// These were redone without it, from this round on.
+    /// The slots that were redone without the node, in `first_round` or later.
     slots: SlotSet,
     first_round: MissedRound,
 }

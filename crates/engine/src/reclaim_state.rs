@@ -69,7 +69,7 @@ pub struct RecoveryTotals {
     pub restored: u64,
     pub removed: u64,
     pub conflicts: u64,
-    /// A `LOCK.*` hold that had not ended is not back.
+    /// The recovery has failed to restore a `LOCK.*` hold that had not ended.
     pub has_lost_hold: bool,
 }
 
@@ -97,7 +97,7 @@ pub struct ReclaimState {
     /// What to do once all locks have been read again.
     waiting_checks: Mutex<Vec<OnChecked>>,
     pub full_check_requested: Notify,
-    /// This node has taken over locks of another.
+    /// This node has taken over locks from another node.
     has_inherited_leases: AtomicBool,
     /// See [`Self::has_taken_over`]. The latest come first.
     taken_over_nodes: Mutex<VecDeque<String>>,
@@ -328,8 +328,8 @@ impl ReclaimState {
         nodes.push_front(node.to_owned());
     }
 
-    /// Whether the run with this name in rosters has stopped in an orderly way, and this node has entered all its leases, on all masters.
-    /// That is never so for a node that has crashed, whose youngest leases have no name.
+    /// Whether `node`, a run's name in the rosters, has stopped in an orderly way, and this node has recorded all its leases on all
+    /// masters. Never true for a crashed node, because its youngest leases have no stored name.
     pub fn has_taken_over(&self, node: &str) -> bool {
         self.taken_over_nodes.lock().iter().any(|known| known == node)
     }

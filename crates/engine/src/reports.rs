@@ -173,7 +173,7 @@ impl NodeReports<'_> {
         self.settings.lock_keys.read(|rules| rules.all().iter().map(|rule| rule.name.clone()).collect())
     }
 
-    /// Builds the `LOCK.STATS` reply for `user`. One who may not read all keys sees no other user's name.
+    /// Builds the `LOCK.STATS` reply for `user`. A user who may not read all keys sees no other user's name.
     pub fn stats_reply(&self, visible: &VisibleNames, user: &[u8]) -> LockReply {
         let NodeReports { clock, settings, store, keepalives, holds, stats, .. } = self;
         let counts = stats.counters.sum();

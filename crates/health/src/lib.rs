@@ -188,8 +188,8 @@ impl Health {
         (queries.send_info || queries.send_slow_log).then_some(queries)
     }
 
-    /// Records the reply to `INFO`; `None` if the command was denied. Returns whether [`MIN_REPLICAS_QUERY`] has to be sent. The reply then
-    /// counts only from [`Self::record_min_replicas_reply`] on, so that no report is based on half a poll.
+    /// Records the reply to `INFO`; `None` if the command was denied. Returns whether [`MIN_REPLICAS_QUERY`] has to be sent. If so, the
+    /// reply takes effect only in [`Self::record_min_replicas_reply`], so that no report is based on half a poll.
     pub fn record_info_reply(&self, info: Option<&str>, now: MonotonicTime) -> bool {
         let mut poll_state = self.poll_state.lock();
         let Some(details) = info.map(ServerInfo::parse) else {

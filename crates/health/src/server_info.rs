@@ -25,7 +25,7 @@ pub struct ServerInfo {
     pub(crate) min_replicas: Option<u64>,
     /// The number of `-NOREPLICAS` replies so far.
     pub(crate) refused_writes: u64,
-    /// That number has risen since the previous poll, and no replica has come meanwhile.
+    /// `refused_writes` has risen since the previous poll, and `good_replicas` has not.
     pub(crate) has_just_refused_writes: bool,
     pub(crate) is_loading: bool,
     /// The last snapshot succeeded, or none was attempted.
@@ -84,7 +84,7 @@ impl ServerInfo {
         self.role == "master" && self.good_replicas.is_some_and(is_too_few)
     }
 
-    /// Whether it takes the value of `min-replicas-to-write` to tell if the server accepts writes.
+    /// Whether the value of `min-replicas-to-write` is needed to tell if the server accepts writes.
     pub(crate) fn needs_min_replicas(&self) -> bool {
         self.role == "master" && self.good_replicas.is_some_and(|good| good > 0)
     }

@@ -21,7 +21,7 @@ pub struct RestartGuard {
     pub left_ms: u64,
     /// `None` outside a cluster.
     pub slot_count: Option<usize>,
-    /// The command that ends it, and where to run that.
+    /// The command that ends the guard, and the server on which to run it.
     pub remedy: String,
 }
 

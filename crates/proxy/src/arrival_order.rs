@@ -16,11 +16,11 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Further commands can be overtaken. This bounds the cost of a check while thousands of clients reconnect.
+/// Commands beyond this number are not tracked, and can be overtaken. This bounds the cost of a check while thousands of clients reconnect.
 const UNSENT_COMMANDS_MAX: usize = 64;
 /// Keys and channels are looked for among this many arguments.
 const ARGS_COMPARED_MAX: usize = 16;
-/// After this time a command holds nobody up any longer. Its link may not open, or its client may not read the reply.
+/// An unsent command delays others for at most this long. Its link may never open, or its client may not read the reply.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 type NameHashes = SmallVec<[u64; ARGS_COMPARED_MAX]>;
@@ -48,7 +48,7 @@ pub struct ArrivalOrder {
     command_sent: Notify,
 }
 
-/// Dropping it says that its command has reached the upstream, or never will.
+/// Drop the guard when its command has reached the upstream, or never will.
 pub struct UnsentGuard<'a> {
     order: &'a ArrivalOrder,
     id: u64,
@@ -60,7 +60,7 @@ impl ArrivalOrder {
         self.has_unsent.load(Ordering::Acquire)
     }
 
-    /// Gives `command` its place. `None` if there is no room for it.
+    /// Registers `command` as unsent. `None` if there is no room for it.
     pub fn enter(&self, command: &[u8]) -> Option<UnsentGuard<'_>> {
         let (names, has_patterns) = (name_hashes(command), is_named(command, &["psubscribe"]));
         let mut unsent = self.unsent.lock();
@@ -86,7 +86,7 @@ impl ArrivalOrder {
         self.unsent.lock().commands.iter().take_while(|other| other.id < id).any(precedes)
     }
 
-    /// Resolves when `command` can overtake none that came before it. `own` is its place, if it has one.
+    /// Resolves when `command` can no longer overtake an earlier command. `own` is its guard from [`Self::enter`], if it has one.
     pub async fn wait_for_earlier(&self, command: &[u8], own: Option<&UnsentGuard<'_>>) {
         let id = own.map_or_else(|| self.unsent.lock().next_id, |own| own.id);
         let wait = async {

@@ -13,7 +13,7 @@ pub struct Sender<T> {
     changed: Arc<Notify>,
 }
 
-/// One that is waiting does not notice that the sender is dropped.
+/// A waiting receiver is not woken when the sender is dropped.
 #[derive(Debug, Clone)]
 pub struct Receiver<T> {
     value: watch::Receiver<T>,

@@ -1,4 +1,4 @@
-//! Tells the replicas in a master's `INFO replication` from the other connections that it lists as replicas. No I/O.
+//! Separates the real replicas in a master's `INFO replication` from the other connections that it lists as replicas. No I/O.
 //!
 //! A backup or a change feed, such as `redis-cli --rdb` or `--replica`, announces no port and cannot be promoted. One replica can also be
 //! listed twice: during a full sync over two channels, and until its former connection has timed out.
@@ -48,7 +48,7 @@ impl ListedReplica {
 pub struct ReplicaList {
     /// One entry for each server.
     pub replicas: Vec<ListedReplica>,
-    /// The connections that the master counts as replicas, but that are no further server.
+    /// The connections that the master lists as replicas, but that are not in `replicas`: backups, change feeds and duplicates.
     pub other_connections: u64,
     /// `connected_slaves`. A server or a proxy can report that without a line for each.
     connections: u64,

@@ -1,4 +1,4 @@
-//! Finds the rule that matches all keys and users of another one, without comparing each pair of rules.
+//! Finds a rule that covers another rule, that is, matches all its keys and users, without comparing each pair of rules.
 
 use std::collections::HashMap;
 
@@ -11,12 +11,12 @@ pub(super) struct RuleIndex<'a> {
     rules: &'a [RuleConfig],
     /// The child of a node for a token. A node is a number, and is `ROOT` or a value of this map.
     children: HashMap<(usize, GlobToken<'a>), usize>,
-    rules_by_node: HashMap<usize, SamePattern<'a>>,
+    rules_by_node: HashMap<usize, RulesOfPattern<'a>>,
 }
 
-/// The positions of the rules that have one pattern, in the order of insertion.
+/// The positions of the rules that share a pattern, in the order of insertion.
 #[derive(Default)]
-struct SamePattern<'a> {
+struct RulesOfPattern<'a> {
     first_for_all_users: Option<usize>,
     by_user: HashMap<&'a str, Vec<usize>>,
 }
@@ -50,7 +50,7 @@ impl<'a> RuleIndex<'a> {
         candidates.filter_map(|same| same.first_for_all_users.or_else(|| self.find_for_users(same, &rule.users))).min()
     }
 
-    fn find_for_users(&self, same: &SamePattern<'_>, users: &[String]) -> Option<usize> {
+    fn find_for_users(&self, same: &RulesOfPattern<'_>, users: &[String]) -> Option<usize> {
         let rules_of = |user: &String| same.by_user.get(user.as_str()).map_or(&[][..], Vec::as_slice);
         let fewest = users.iter().map(rules_of).min_by_key(|positions| positions.len())?;
         fewest.iter().copied().find(|position| users.iter().all(|user| self.rules[*position].users.contains(user)))
@@ -59,7 +59,8 @@ impl<'a> RuleIndex<'a> {
     /// The nodes whose patterns match everything that `pattern` matches.
     fn covering_nodes(&self, pattern: &'a str) -> Vec<usize> {
         let child = |node: usize, token| self.children.get(&(node, token)).copied();
-        // A node that ends in `*` covers any further token, so it stays. The others cover exactly the tokens read so far.
+        // A node that ends in `*` covers any further token, so it stays in `after_star`. The nodes in `exact` cover exactly the tokens read
+        // so far.
         let mut after_star: Vec<usize> = child(ROOT, GlobToken::Star).into_iter().collect();
         let mut exact = vec![ROOT];
         for token in tokenize_glob(pattern.as_bytes()) {

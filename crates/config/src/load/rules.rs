@@ -9,14 +9,14 @@ use crate::{Config, RuleConfig, SettingOrigin};
 
 const FAIR_FLAG: SettingOrigin = SettingOrigin::Flag("--fair");
 
-/// Turns the configured rules into those in effect: they come first, then the rules of `--fair`. If all of those are what `--fair` makes,
-/// the default rules follow, so that the flag and the same rule in a file mean the same.
+/// Builds the rules in effect: the configured rules, followed by the rules of `--fair`. If every rule has the form that `--fair` creates,
+/// the default rules are appended, so that the flag and the same rule in a file mean the same.
 pub(super) fn complete_rules(config: &mut Config, fair_patterns: &[String], diagnostics: &mut Diagnostics) {
     let defaults = Config::default().lock_keys;
     let is_configured = diagnostics.origins.contains_key("lock_keys");
     let rules = &mut config.lock_keys;
-    // `config dump --defaults` writes the default rules out, and so did the installed file of earlier versions.
-    let added_to_defaults = rules.strip_prefix(&defaults[..]).filter(|added| added.iter().all(is_like_flag));
+    // A file can list the default rules itself: `config dump --defaults` writes them, and older installed files have them.
+    let added_to_defaults = rules.strip_prefix(&defaults[..]).filter(|added| added.iter().all(is_flag_rule));
     let may_add_defaults = match added_to_defaults {
         Some([]) if fair_patterns.is_empty() => return,
         Some(_) => {
@@ -31,7 +31,7 @@ pub(super) fn complete_rules(config: &mut Config, fair_patterns: &[String], diag
     };
     let has_no_rules = rules.is_empty();
     add_flag_rules(rules, fair_patterns, diagnostics);
-    if !rules.iter().all(is_like_flag) {
+    if !rules.iter().all(is_flag_rule) {
         return;
     }
     if may_add_defaults {
@@ -46,11 +46,11 @@ fn flag_rule(pattern: &str) -> RuleConfig {
     RuleConfig { fair: true, ..RuleConfig::for_pattern(pattern) }
 }
 
-fn is_like_flag(rule: &RuleConfig) -> bool {
+fn is_flag_rule(rule: &RuleConfig) -> bool {
     *rule == flag_rule(&rule.pattern)
 }
 
-/// Adds a fair rule for each pattern, or makes the rule fair that has this pattern for all users.
+/// Adds a fair rule for each pattern. If a rule for all users already has the pattern, that rule becomes fair instead.
 fn add_flag_rules(rules: &mut Vec<RuleConfig>, patterns: &[String], diagnostics: &mut Diagnostics) {
     let for_all_users = rules.iter().enumerate().rev().filter(|(_, rule)| rule.users.is_empty());
     let mut positions: HashMap<String, usize> = for_all_users.map(|(at, rule)| (rule.pattern.clone(), at)).collect();
@@ -84,7 +84,7 @@ pub(super) fn check_fair_rule(rule: &RuleConfig, origin: &SettingOrigin, diagnos
     }
 }
 
-/// For each rule, the position of an earlier one that leaves it without effect, because it matches all of its keys and users first.
+/// For each rule, the position of an earlier rule that hides it by matching all of its keys and users first.
 pub(super) fn find_hiding_rules(rules: &[RuleConfig]) -> Vec<Option<usize>> {
     let mut declaring = RuleIndex::new(rules);
     let mut detecting = RuleIndex::new(rules);
@@ -97,7 +97,8 @@ pub(super) fn find_hiding_rules(rules: &[RuleConfig]) -> Vec<Option<usize>> {
     hiding_rules
 }
 
-/// Behind a rule that detects, a rule still declares its keys, and its `reclaim`, `set_acquires` and `owner` apply.
+/// Whether `rule` has its full effect even behind a rule that detects. There it still declares its keys, and its `reclaim`, `set_acquires`
+/// and `owner` apply.
 fn works_behind_detection(rule: &RuleConfig) -> bool {
     let effective = RuleConfig {
         fair: rule.fair,

@@ -4,10 +4,10 @@ use crate::domain::MonotonicTime;
 
 /// The most that a key can have saved, and so the longest that it is kept free at a time.
 pub const BUDGET_MAX_US: u64 = 1_000_000;
-/// The least and the most of the credit that lenient order may spend.
+/// The smallest and the largest share of the credit that lenient order may spend.
 const LENIENT_PERCENT_MIN: u64 = 8;
 const LENIENT_PERCENT_MAX: u64 = 70;
-/// The share rises from the least to the most while the first poller's wait goes from the one time to the other.
+/// The share rises linearly from its minimum to its maximum as the poller's wait grows from the first of these times to the second.
 const LENIENT_WAIT_MS: (u64, u64) = (1500, 4000);
 
 /// How much a lock may spend on keeping its order.
@@ -20,9 +20,9 @@ pub enum Allowance {
 }
 
 impl Allowance {
-    /// For short holds, which should keep most of their rate. A lock is kept only for a poller that is back within the allowance, so a
-    /// small one is spent at the end of a sleep, where a hand-over is cheap. That can miss a poller with random sleeps many times, so
-    /// the allowance grows with its wait.
+    /// The allowance between short holds, whose throughput should stay high. A lock is kept only for a poller that will be back within the
+    /// allowance, so a small allowance is spent only near the end of a poller's sleep, where a hand-over is cheap. A poller with random
+    /// sleeps can be passed many times that way, so the allowance grows with its wait.
     pub fn lenient(waited_ms: u64) -> Allowance {
         let (from_ms, to_ms) = LENIENT_WAIT_MS;
         let rise = (LENIENT_PERCENT_MAX - LENIENT_PERCENT_MIN) * (waited_ms.clamp(from_ms, to_ms) - from_ms);

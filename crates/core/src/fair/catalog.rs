@@ -141,7 +141,7 @@ impl ScriptCatalog {
     }
 
     /// Counts a call. `digest` is called only for a new name. Returns `None` if that name is invalid or there is no room for it.
-    /// `undetected_family` is a hash of the family of the call's key, unless that is known to have locks.
+    /// `undetected_family` is the hash of the family of the call's key, or `None` if the family is known to have locks.
     #[inline]
     pub fn classify(
         &mut self,

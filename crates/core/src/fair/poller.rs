@@ -105,8 +105,8 @@ pub struct Poller<C> {
     /// When it was sent a wake-up message that it has not answered.
     pub(super) woken_at: Option<MonotonicTime>,
     pub(super) missed_wake_ups: u8,
-    /// Keeping the lock would not help it: it sleeps in a blocking command, a free lock has refused it, or it has missed a wake-up. Or
-    /// it has not retried since a flush.
+    /// The lock is not kept for this poller: it sleeps in a blocking command, a free lock has refused it, it has missed a wake-up, or it
+    /// has not retried since a flush.
     pub(super) is_skipped: bool,
 }
 

@@ -239,7 +239,7 @@ impl<C> PollerQueue<C> {
         }
     }
 
-    /// Keeps the lock for no poller until that has retried. The pollers keep their order.
+    /// Stops keeping the lock for each poller until its next retry. The pollers keep their order.
     pub fn skip_all(&mut self) {
         self.pollers.iter_mut().for_each(|poller| poller.is_skipped = true);
         self.peers.clear();

@@ -7,7 +7,7 @@ const REGULAR_SLEEPS_MIN: u32 = 3;
 const TIMER_JITTER_US: u64 = 5000;
 /// The mean is that of about this many sleeps.
 const MEAN_SLEEPS: u64 = 8;
-/// A hold is long if it lasts this share of the mean sleep, and at least this time.
+/// A hold is long if it lasts at least this share of the mean sleep, and at least [`LONG_HOLD_MIN_US`].
 const LONG_HOLD_PERCENT: u64 = 75;
 const LONG_HOLD_MIN_US: u64 = 30_000;
 /// The shortest sleeps of a burst are seen first, so a hold below this is not compared with fewer than [`MEAN_SLEEPS`].

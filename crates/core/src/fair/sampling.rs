@@ -6,9 +6,10 @@ use crate::domain::MonotonicTime;
 /// A script's first calls are all sampled. Later ones are sampled ever more rarely, down to one in [`SAMPLE_INTERVAL_MAX`].
 const FIRST_SAMPLES: u64 = 32;
 const SAMPLE_INTERVAL_MAX: u64 = 1024;
-/// This many of a script's first calls in each family are sampled besides. The very first can be a release that finds no lock.
+/// In addition, this many of a script's first calls in each family are sampled. The very first can be a release that finds no lock.
 const SAMPLES_PER_FAMILY: u8 = 4;
-/// Names without IDs, such as email addresses, are each a family. So a script gets one such sample in this time, and can save up some.
+/// A script earns one sample in a new family per interval, and can save up [`FAMILY_SAMPLES_SAVED_MAX`]. The limit is needed because each
+/// name without an ID, such as an email address, is a family of its own.
 const FAMILY_SAMPLE_INTERVAL_US: u64 = 100_000;
 const FAMILY_SAMPLES_SAVED_MAX: u64 = 32;
 const FAMILY_SLOTS: usize = 1024;
@@ -36,7 +37,7 @@ impl Sampler {
 /// Limits the rate at which one script is sampled in new families.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct SampleRate {
-    /// When all samples that were taken have been earned again.
+    /// The time at which the script will have earned back all the samples that it has taken.
     refilled_at: MonotonicTime,
 }
 
@@ -50,7 +51,7 @@ impl SampleRate {
     }
 }
 
-/// How often scripts have been sampled in their latest families. One that has lost its slot counts as new.
+/// The number of samples for each recent pair of script and family. A pair that has lost its slot to another counts as new.
 #[derive(Debug, Default)]
 pub(super) struct FamilySamples(Vec<(u64, u8)>);
 

@@ -2,7 +2,7 @@
 
 /// Each power of two has eight buckets, so a percentile is at most an eighth too high.
 const SUB_BUCKET_BITS: u32 = 3;
-/// They reach to 49 days.
+/// The buckets cover durations of up to 49 days.
 const BUCKETS: usize = 240;
 
 /// Durations in ms.
@@ -18,7 +18,7 @@ fn bucket_of(ms: u64) -> usize {
     (((shift as usize) << SUB_BUCKET_BITS) + (ms >> shift) as usize).min(BUCKETS - 1)
 }
 
-fn highest_in(bucket: usize) -> u64 {
+fn bucket_max_ms(bucket: usize) -> u64 {
     let shift = (bucket >> SUB_BUCKET_BITS).saturating_sub(1);
     (((bucket - (shift << SUB_BUCKET_BITS)) as u64 + 1) << shift) - 1
 }
@@ -38,12 +38,12 @@ impl Durations {
         self.counts.iter_mut().zip(&other.counts).for_each(|(sum, count)| *sum = sum.saturating_add(*count));
     }
 
-    /// The 99th percentile of at least `total` durations. Those that were not recorded are 0.
+    /// The 99th percentile. If fewer than `total` durations were recorded, the missing ones count as 0.
     pub fn p99_ms(&self, total: u64) -> u64 {
         let recorded = self.counts.iter().fold(0, |sum: u64, count| sum.saturating_add(*count));
         let mut longer_max = total.max(recorded) / 100;
         let exceeds =
             |(_, count): &(usize, &u64)| longer_max.checked_sub(**count).map(|left| longer_max = left).is_none();
-        self.counts.iter().enumerate().take(BUCKETS).rev().find(exceeds).map_or(0, |(bucket, _)| highest_in(bucket))
+        self.counts.iter().enumerate().take(BUCKETS).rev().find(exceeds).map_or(0, |(bucket, _)| bucket_max_ms(bucket))
     }
 }

@@ -1,7 +1,7 @@
 //! The keys of one kind that are granted most often.
 //!
-//! A key's hash selects a set of four slots. A grant is a vote for its key if that has a slot there, and otherwise one against the slot with
-//! the fewest votes, which it takes over when they are gone. So the rare keys only displace one another.
+//! A key's hash selects a set of four slots. If the key has a slot there, a grant adds a vote to that slot. Otherwise the grant removes a
+//! vote from the slot with the fewest, and the key takes that slot over when no vote is left. So rare keys only displace one another.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ const SLOTS_PER_SET: usize = 4;
 struct Slot {
     key_hash: u64,
     votes: u64,
-    /// Since the key has had this slot.
+    /// The grants since the key took this slot.
     grants: u64,
     name: Option<Arc<[u8]>>,
 }

@@ -59,7 +59,7 @@ pub struct Kinds {
     kinds: Vec<Kind>,
     by_pattern: FastMap<(Db, Vec<u8>), usize>,
     count_by_word: FastMap<Vec<u8>, usize>,
-    /// Saves finding the pattern of most names.
+    /// The index in `kinds` for each [`shape_of`] a name, so that most names need no pattern computed.
     by_shape: FastMap<u64, usize>,
     /// The hash of the latest key, and its kind.
     latest: Option<(u64, usize)>,
@@ -122,7 +122,7 @@ impl Kinds {
         self.kinds.iter().map(|kind| (&kind.pattern[..], kind.counts))
     }
 
-    /// The kinds in `db`. One whose family has grown since its first key gets the pattern of that family.
+    /// The kinds in `db`. If a kind's family has grown since its first key, the kind is reported under the family's pattern.
     pub fn totals(&self, db: Db, family_of: FamilyOf<'_>) -> Vec<KindTotals> {
         let to_totals = |kind: &Kind| {
             let mut totals = KindTotals {

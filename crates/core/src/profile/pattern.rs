@@ -26,7 +26,8 @@ pub(super) fn first_word_pattern(pattern: &[u8]) -> Vec<u8> {
     [end.map_or(&[][..], |end| &pattern[..=start + end]), b"*"].concat()
 }
 
-/// A pattern as the label of a metric. In one without an ID, such as `user:ann`, any word after the first can be a name, and is left out.
+/// Turns a pattern into the label of a metric. In a pattern without an ID, such as `user:ann`, any word after the first can be a name, and
+/// is left out.
 pub fn to_metric_label(pattern: &[u8]) -> String {
     let may_have_name = !pattern.contains(&b'*') && pattern.iter().any(is_separator);
     let label = if may_have_name { first_word_pattern(pattern) } else { pattern.to_vec() };
@@ -61,7 +62,7 @@ const CLASS_OF_BYTE: [u8; 256] = {
     table
 };
 
-/// A hash that ignores decimal and hexadecimal numbers. It takes one pass, and names with the same one have the same pattern.
+/// Hashes a name in one pass, ignoring decimal and hexadecimal numbers. Names with the same hash have the same pattern.
 #[inline]
 pub(super) fn shape_of(seed: u64, name: &[u8]) -> u64 {
     let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);

@@ -26,7 +26,7 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Nodes exchange them in this order.
+    /// All counts, in the order in which nodes exchange them.
     pub fn fields_mut(&mut self) -> [&mut u64; 9] {
         let Counts { grants, contended, refused, timeouts, waited_ms, held_us, overruns, overlaps, near_expiry } = self;
         [grants, contended, refused, timeouts, waited_ms, held_us, overruns, overlaps, near_expiry]

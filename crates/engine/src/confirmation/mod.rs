@@ -23,7 +23,7 @@ use crate::settings::LockSettings;
 
 /// The shortest interval between a waiter's attempts to have a grant confirmed.
 pub const UNCONFIRMED_RETRY_INTERVAL_MS: u64 = 200;
-/// A lease waits this fraction of the grace period for the permit of `failover.strict`.
+/// A lease waits for the permit of `failover.strict` for at most the grace period divided by this number.
 const PERMIT_WAIT_DIVISOR: u64 = 2;
 
 /// Decides whether a lease that the master has written may be acknowledged.

@@ -11,4 +11,4 @@ pub use adoption::Adoption;
 pub use learn::{Learner, LearningCall};
 pub use sync::DetectionSync;
 pub use table::{DetectionTable, TakeAttempt};
-pub use waiters::{detect_by_waiters, judge_waiter};
+pub use waiters::{detect_by_waiters, detect_from_waiter};

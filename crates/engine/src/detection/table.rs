@@ -45,9 +45,9 @@ pub struct DetectionTable {
     /// A flush may have deleted the stored copy. It is written again only with the next lock, so that a flushed database stays empty.
     was_flushed: AtomicBool,
     pub(super) sync_requested: Notify,
-    /// The `detected` messages that this node has sent, and the lock scripts that it has learnt.
+    /// The number of `detected` messages that this node has sent, plus the number of lock scripts that it has learnt.
     pub(super) announced_count: AtomicU64,
-    /// How many of those the stored copy has.
+    /// How many of the detections in `announced_count` have been written to the stored copy.
     pub(super) stored_count: AtomicU64,
     problems: Mutex<Problems>,
     settings: Arc<LockSettings>,
@@ -98,7 +98,7 @@ impl DetectionTable {
         if let KeyScope::Detected(form) = self.scope_of(key) { Some(form) } else { None }
     }
 
-    /// The glob of the family of `key`, if that has more than the names which differ from it in their IDs.
+    /// The glob of the family of `key`, if the family is wide: its names differ in more than their IDs.
     pub fn wide_family_of(&self, key: &LockKey) -> Option<Vec<u8>> {
         let families = self.families.read();
         families
@@ -206,13 +206,13 @@ impl DetectionTable {
         self.sync_requested.notify_one();
     }
 
-    /// Has a detection stored that the peers have been told of.
+    /// Counts a detection that was announced to the peers, and wakes the task that stores it.
     pub(super) fn store_announced(&self) {
         self.announced_count.fetch_add(1, Ordering::SeqCst);
         self.sync_requested.notify_one();
     }
 
-    /// How many of its detections this node has stored. A peer that has had fewer `detected` messages reads the stored copy.
+    /// How many of its detections this node has stored. A peer that has received fewer `detected` messages reads the stored copy.
     pub fn stored_count(&self) -> u64 {
         self.stored_count.load(Ordering::Relaxed)
     }

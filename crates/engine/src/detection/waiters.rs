@@ -20,14 +20,14 @@ pub async fn detect_by_waiters(table: &DetectionTable, learner: &Learner, router
         tokio::time::sleep(CHECK_INTERVAL).await;
         for (key, token) in table.take_suspected_waiters() {
             if let Ok(probe) = ProbeRequest::new(&key.name, [&*token], 0).run(&router.service_caller(key.db)).await {
-                judge_waiter(learner, &key, &token, &probe);
+                detect_from_waiter(learner, &key, &token, &probe);
             }
         }
     }
 }
 
-/// `probe` is a read of `key` that has looked for `token`.
-pub fn judge_waiter(learner: &Learner, key: &LockKey, token: &[u8], probe: &KeyProbe) {
+/// Detects the family of `key` if another holder has the key, with an expiry. `probe` is a read of `key` that has looked for `token`.
+pub fn detect_from_waiter(learner: &Learner, key: &LockKey, token: &[u8], probe: &KeyProbe) {
     if probe.left_ms.is_some() && !probe.is_collection() && !probe.has_token(0) {
         learner.detect_family(key, token);
     }

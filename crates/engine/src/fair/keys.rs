@@ -96,7 +96,7 @@ impl FairKeys {
         self.update(key, |state| state.queue().map(|queue| queue.remove(hash_token(token))));
     }
 
-    /// Handles a flush or `SWAPDB`. A test suite flushes between its tests, and the pollers of the last one must not keep a lock from the next.
+    /// Handles a flush or `SWAPDB`. A test suite flushes between its tests, and a lock must not be kept for the previous test's pollers.
     pub fn on_flush(&self) {
         for key in self.table.contended_keys() {
             self.update(&key, |state| state.queue().map(|queue| queue.skip_all()));

@@ -18,7 +18,7 @@ use crate::detection::{LearningCall, TakeAttempt};
 use crate::settings::{LockKeyRule, RuleEffect};
 use crate::value::set_nx_lease_ms;
 
-/// Further keys of one script are not taken for locks.
+/// At most this many of a script's keys after the first are treated as possible locks.
 const FURTHER_KEYS_MAX: usize = 256;
 /// How long the attempt of a script without a lease is remembered.
 const ATTEMPT_KEPT_MS: u64 = 3_600_000;
@@ -41,7 +41,7 @@ impl<'a, 'b> Classifier<'a, 'b> {
         Classifier { context, first_key_call: Cell::new(None) }
     }
 
-    /// Call it for each key of the command, in their order.
+    /// Must be called for each key of the command in order, because the first key decides how the others are classified.
     #[inline]
     pub fn classify(&self, index: usize, name: &[u8], scope: KeyScope) -> KeyUse {
         let WriteContext { source, command, .. } = self.context;
@@ -123,7 +123,7 @@ impl<'a, 'b> Classifier<'a, 'b> {
         else {
             return KeyUse::Plain;
         };
-        // Another command takes no lock, so it matters only if it releases one that another node has seen taken.
+        // A command other than a script takes no lock here. It matters only if it releases a lock that was taken through another node.
         let mut is_sampled =
             script.is_sampled && (is_script || (scope == KeyScope::Undetected && !self.context.membership.is_alone()));
         if let Some((role, shape)) = script.role

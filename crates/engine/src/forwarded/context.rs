@@ -29,7 +29,7 @@ pub trait WriteSource {
     /// Whether the reply to a forwarded command is seen. A script's refusal can be imitated only after that.
     fn can_observe_reply(&self) -> bool;
 
-    /// Whether the connection has `WATCH`ed `key`, so that its transaction changes the key only as the client has seen it.
+    /// Whether the connection has `WATCH`ed `key`. Its transaction then runs only if the key is still as the client has read it.
     fn is_watching(&self, key: &[u8]) -> bool;
 
     /// Whether the connection has sent a command such as `BLPOP` since its last retry of a lock.

@@ -8,9 +8,9 @@ pub(super) enum KeyUse {
     /// A lock script tries to take the key with the token that is this argument.
     Attempt(u8, Box<ScriptAttempt>),
     InTurn(Box<LockScriptCall>),
-    /// That script may also take this key, which is not its first, as a string.
+    /// The lock script may also take this key, which is not its first, as a string. The number is the token's argument, as in `Attempt`.
     FurtherKey(u8),
-    /// The command may show that the key is a lock. `is_string` means that it is known to be no hash or sorted set.
+    /// The command may show that the key is a lock. `is_string` means that the key is known not to be a hash or sorted set.
     Learn {
         learning: Learning,
         is_string: bool,

@@ -1,7 +1,7 @@
 //! The one observer of forwarded writes. Lock libraries take, extend and release their locks with ordinary commands and scripts, which are
-//! forwarded unchanged. `command` finds their keys, `classify` says what they may do to each, `plan` decides which of those to read around
-//! the command, and `observation` passes the one effect that the reads show to the lease registry, the holds, the pollers and detection. A
-//! command on data is not read.
+//! forwarded unchanged. `command` finds a command's keys, `classify` says what the command may do to each, and `plan` decides which keys to
+//! read before and after it. `observation` passes the effect that the reads show to the lease registry, the holds, the pollers and
+//! detection. The keys of a command on data are not read.
 
 mod classify;
 mod command;

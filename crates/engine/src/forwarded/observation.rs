@@ -50,9 +50,9 @@ pub struct EffectTargets {
 
 /// Whether a command can give its client the lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Grants {
+pub(super) enum GrantAbility {
     Never,
-    /// It is a script, which extends or releases the lock if the key has one of its tokens.
+    /// The command is a script. If the key already has one of the script's tokens, it only extends or releases the lock.
     UnlessHeld,
     Maybe,
 }
@@ -75,8 +75,8 @@ pub(super) struct KeyInterest {
     /// The index of the token with which a lock script may take this key besides its first.
     pub further_token: Option<usize>,
     pub learning: Option<Learning>,
-    pub grants: Grants,
-    /// The hash of the command's script, unless that is [known to write](WritingScripts).
+    pub grants: GrantAbility,
+    /// The hash of the command's script, unless the script is [known to write](WritingScripts).
     pub unproven_script: Option<u64>,
 }
 
@@ -92,7 +92,7 @@ impl KeyInterest {
             attempt: None,
             further_token: None,
             learning: None,
-            grants: Grants::Never,
+            grants: GrantAbility::Never,
             unproven_script: None,
         }
     }
@@ -184,8 +184,9 @@ impl Observation {
         self.subject == Subject::Read
     }
 
-    /// Whether the command may run on a master that cannot be recovered because of `error`. The recovery may undo it, so that is only for
-    /// one that reads, and for a deletion, which is what frees a master that is full.
+    /// Whether the command may run on a master whose recovery has failed with `error`. A later recovery may undo the command, so an
+    /// ordinary write may run only after a permanent refusal other than a lack of memory. A read may always run, and so may a deletion,
+    /// which is what frees a full master.
     pub fn may_run_without_recovery(&self, error: &StoreError) -> bool {
         self.subject != Subject::Write || (error.is_permanent_refusal() && !error.is_out_of_memory())
     }
@@ -272,7 +273,8 @@ impl Observation {
         })
     }
 
-    /// What the command may do to the key with this index. The key is read only if that makes a difference.
+    /// What the command may do to the key at `index`. The key is read only while the node is starting, when grants wait and calls on an
+    /// existing hold do not.
     async fn access(&self, service: &LinkCaller, index: usize) -> Access {
         let is_held = async || {
             let probe =
@@ -280,11 +282,11 @@ impl Observation {
             probe.run(service).await.is_ok_and(|key| key.stored_mask != 0)
         };
         match self.interests.keys[index].grants {
-            Grants::Never => Access::ExistingHold,
-            Grants::UnlessHeld if self.interests.targets.store.leases().is_starting() && is_held().await => {
+            GrantAbility::Never => Access::ExistingHold,
+            GrantAbility::UnlessHeld if self.interests.targets.store.leases().is_starting() && is_held().await => {
                 Access::ExistingHold
             }
-            Grants::UnlessHeld | Grants::Maybe => Access::Grant,
+            GrantAbility::UnlessHeld | GrantAbility::Maybe => Access::Grant,
         }
     }
 

@@ -36,7 +36,7 @@ pub struct WriteObserver {
 }
 
 impl WriteObserver {
-    /// Whether any write can concern a lock. Until then only a command that [may take one](WriteCommand::may_take_lock) needs a plan.
+    /// Whether any write can concern a lock. If not, only a command that [may take a lock](WriteCommand::may_take_lock) needs a plan.
     #[inline]
     pub fn is_active(&self, rules: &LockKeyRules) -> bool {
         let leases = self.targets.store.leases();
@@ -65,7 +65,7 @@ impl WriteObserver {
         digest.is_some_and(|digest| rules.known_lock_scripts().contains(&digest))
     }
 
-    /// Whether a recovery could restore a library's lock, so that reads of one have to wait for it.
+    /// Whether a recovery could restore a library's lock. Reads of such locks then have to wait for the recovery.
     #[inline]
     pub fn may_restore_locks(&self) -> bool {
         let leases = self.targets.store.leases();

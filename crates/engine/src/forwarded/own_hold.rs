@@ -10,13 +10,13 @@ use crate::hold_id::HoldId;
 /// What this node knows about its own hold on a key.
 #[derive(Default)]
 pub(super) struct OwnHold {
-    /// It has a lease or a hold, or is about to.
+    /// This node has a lease or a hold on the key, or the session has a lock call on it in flight.
     pub exists: bool,
     /// The value of the hold, if that is believed to be held.
     pub value: Option<Arc<[u8]>>,
     /// A bit for each of the command's tokens that is the value of the lease, or one of its members.
     pub leased_tokens: u32,
-    /// Set if there is a lease: whether it is a hash or sorted set.
+    /// Whether the leased key is a hash or sorted set. `None` if there is no lease.
     pub is_collection: Option<bool>,
     /// The number of the lock's record, if the lock has time left.
     pub lock_number: Option<u64>,

@@ -9,7 +9,7 @@ use super::command::{Taking, WriteKind};
 use super::context::WriteContext;
 use super::evidence::choose_evidence;
 use super::key_use::KeyUse;
-use super::observation::{Grants, KeyInterest};
+use super::observation::{GrantAbility, KeyInterest};
 use super::own_hold::OwnHold;
 use crate::settings::RuleEffect;
 
@@ -69,7 +69,7 @@ impl ReadPlanner<'_, '_> {
             own_value: own.value,
             own_lease: own.exists.then(|| targets.holds.table().fenced_lease(key_hash)).flatten(),
             has_fair_state: has_pollers || has_script_holder,
-            grants: hold_evidence.map_or(Grants::Never, |_| self.grants(scope, &key_use)),
+            grants: hold_evidence.map_or(GrantAbility::Never, |_| self.grants(scope, &key_use)),
             unproven_script: is_recorded.then(|| self.unproven_script(&key_use)).flatten(),
             ..KeyInterest::new(scope)
         };
@@ -104,15 +104,15 @@ impl ReadPlanner<'_, '_> {
     }
 
     /// Whether a command that may take or renew a lock can grant it.
-    fn grants(&self, scope: KeyScope, key_use: &KeyUse) -> Grants {
+    fn grants(&self, scope: KeyScope, key_use: &KeyUse) -> GrantAbility {
         match self.context.command.taking() {
-            Some(Taking::ByScript) if scope.is_declared() || key_use.takes_key() => Grants::UnlessHeld,
-            Some(Taking::ByScript | Taking::ByRenewal) => Grants::Never,
-            Some(Taking::IfAbsent) | None => Grants::Maybe,
+            Some(Taking::ByScript) if scope.is_declared() || key_use.takes_key() => GrantAbility::UnlessHeld,
+            Some(Taking::ByScript | Taking::ByRenewal) => GrantAbility::Never,
+            Some(Taking::IfAbsent) | None => GrantAbility::Maybe,
         }
     }
 
-    /// The hash of the command's script or function, unless that is known to change locks.
+    /// The hash of the command's script or function, unless it is known to change locks.
     #[inline]
     fn unproven_script(&self, key_use: &KeyUse) -> Option<u64> {
         let name_hash = self.context.targets.fair.table().hash(self.context.command.script()?);

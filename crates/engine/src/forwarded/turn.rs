@@ -47,7 +47,8 @@ pub(super) fn decide_turn(
     let follows_blocking_command = is_retry && context.source.follows_blocking_command();
     let needs_watcher =
         || is_retry && MessageLibrary::of_token(token).is_some() && fair.needs_watcher(key.cached_hash());
-    // A release may be news to this node when its message has already woken the client, so only a timer's retry passes unread.
+    // The message of a release can wake a client before this node learns of the release. So a retry may pass the first poller without a
+    // read only if the key's pollers retry on timers.
     let may_run =
         turn == Turn::First || (turn == Turn::Passes && is_retry && fair.has_timed_pollers(key.cached_hash()));
     if !context.source.can_refuse_script()

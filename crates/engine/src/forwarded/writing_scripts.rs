@@ -1,9 +1,10 @@
-//! The clients' scripts that have been seen to change a lock. Numbering a call takes a write, which a pause of writes blocks. So the call of
-//! any other script gets a number only after the reads around it have shown a change, which costs a round trip.
+//! The clients' scripts that have been seen to change a lock. Their calls are numbered at once. Taking a number is a write, which a pause
+//! of writes blocks, so a call of any other script is numbered only after the reads around it have shown a change. That costs an extra
+//! round trip.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A script that loses its slot to another costs that round trip again.
+/// A script that loses its slot to another script pays the extra round trip again.
 const SLOTS: usize = 4096;
 
 /// Has the hashes of the scripts' texts, digests or function names.

@@ -124,7 +124,7 @@ impl UpstreamHealth {
         ))
     }
 
-    /// A report waits for a start that is about to end, so that the node does not lose a whole period of its probe.
+    /// Waits for a start wait that is about to end. Otherwise a probe would fail, and the node would stay unready until the next probe.
     async fn settle_start(&self) {
         if let Some(gate) = self.store.leases().gate() {
             gate.start_waits.settle(START_SETTLE_TIME).await;

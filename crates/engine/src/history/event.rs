@@ -86,6 +86,6 @@ pub struct HistoryEntry {
     pub elapsed_ms: Option<u64>,
     pub client: ClientLabel,
     pub node: Arc<str>,
-    /// For an overlap, if it is known.
+    /// The other holder of an overlap, if known.
     pub other: Option<OtherHolder>,
 }

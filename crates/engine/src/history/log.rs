@@ -35,7 +35,7 @@ impl HistoryLog {
     /// The event of a hold key goes to its lock.
     #[inline]
     pub fn record(&self, key: &LockKey, event: &HistoryEvent<'_>) {
-        // The end of a hold is found through its grant.
+        // The end of a hold needs no name, because a search finds the key through the hold's grant.
         let has_name = !matches!(event.kind, HistoryKind::Released | HistoryKind::Expired);
         let name = has_name.then(|| (key.db, key.lock_name()));
         match key.holder() {

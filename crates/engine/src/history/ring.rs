@@ -17,7 +17,7 @@ const OWNER_BYTES_MAX: usize = 1024;
 const LENGTH_BITS: u32 = 12;
 const HAS_KEY: u8 = 1 << 7;
 const KEY_HEADER_BYTES: usize = 6;
-/// A search does not find a longer name.
+/// A longer name is not stored, so a search by pattern does not find it.
 const NAME_BYTES_MAX: usize = 1024;
 const UNKNOWN_DURATION: u32 = u32::MAX;
 /// A full ring drops one block, which is at most this fraction of it.

@@ -89,11 +89,12 @@ pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: &[HoldId]) -> Vec
 
 pub struct Overrun<'a> {
     pub expiry: &'a HistoryEntry,
-    /// The first who has had the lock since.
+    /// The first conflicting holder after the expiry.
     pub other: Option<OtherHolder>,
 }
 
-/// Finds the expiry of the latest hold of `owner` in a `timeline`, unless its overrun is there already.
+/// Finds the expiry of the latest hold of `owner` in `timeline`, which is newest first. `None` if that hold has not expired, or its overrun
+/// is already recorded.
 pub fn find_overrun<'a>(timeline: &'a [HistoryEntry], owner: &[u8]) -> Option<Overrun<'a>> {
     let is_about_hold = |entry: &HistoryEntry| {
         entry.owner == owner

@@ -1,5 +1,5 @@
-//! The holds whose leases have ended without a release, and the calls that may have come too late for one. Most failed releases are those
-//! of libraries that never had the lock, so this tells cheaply which are worth looking up in the history.
+//! The holds whose leases have ended without a release, and the calls that may have come too late for such a hold. Most failed releases
+//! come from libraries that never had the lock, so this module tells cheaply which of them are worth looking up in the history.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::hold_id::HoldId;
 
 const LAPSED_HOLDS_MAX: usize = 8192;
 const LATE_CALLS_MAX: usize = 1024;
-/// The peers are asked about one call in this time, and up to [`PEER_QUESTIONS_SAVED_MAX`] at once.
-const PEER_QUESTION_INTERVAL_MS: u64 = 200;
-const PEER_QUESTIONS_SAVED_MAX: u64 = 50;
+/// The peers are queried about one late call per interval on average, in bursts of up to [`PEER_QUERY_BURST_MAX`].
+const PEER_QUERY_INTERVAL_MS: u64 = 200;
+const PEER_QUERY_BURST_MAX: u64 = 50;
 
-/// The hash of a key, and the hold of a library. A `LOCK.*` call may not name its fence, so any such hold is 0.
+/// The hash of a key, and the ID of a library's hold. A `LOCK.*` call need not name its fence, so the ID of every `LOCK.*` hold is 0.
 type HoldEntry = (u64, u64);
 
 fn to_entry(key_hash: u64, hold: Option<HoldId>) -> HoldEntry {
@@ -53,24 +53,24 @@ pub struct LateCall {
     pub is_token: bool,
     pub client: EventClient,
     pub at: MonotonicTime,
-    /// This node has seen such a lease end. Otherwise a peer may have.
+    /// This node has seen a lease end that the call may be about. If not, a peer may have seen it.
     pub has_lapsed_here: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct LateCalls {
     queue: Mutex<VecDeque<LateCall>>,
-    /// The time up to which the questions to the peers are used up.
-    asked_until: Mutex<MonotonicTime>,
+    /// The rate limit of queries to the peers. Each query moves this time ahead by one interval.
+    queries_spent_until: Mutex<MonotonicTime>,
     added: Notify,
 }
 
 impl LateCalls {
     pub(super) fn may_ask_peers(&self, now: MonotonicTime) -> bool {
-        let mut asked_until = self.asked_until.lock();
-        let next = now.max(*asked_until).plus_ms(PEER_QUESTION_INTERVAL_MS);
-        let may_ask = next <= now.plus_ms(PEER_QUESTION_INTERVAL_MS * PEER_QUESTIONS_SAVED_MAX);
-        may_ask.then(|| *asked_until = next).is_some()
+        let mut queries_spent_until = self.queries_spent_until.lock();
+        let next = now.max(*queries_spent_until).plus_ms(PEER_QUERY_INTERVAL_MS);
+        let may_ask = next <= now.plus_ms(PEER_QUERY_INTERVAL_MS * PEER_QUERY_BURST_MAX);
+        may_ask.then(|| *queries_spent_until = next).is_some()
     }
 
     pub(super) fn push(&self, call: LateCall) {

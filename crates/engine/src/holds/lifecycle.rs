@@ -308,7 +308,8 @@ impl Holds {
         }
     }
 
-    /// Records that a release or extension has not found the hold of `owner`, which `is_token` of a library or else a `LOCK.*` owner.
+    /// Records that a release or extension has not found the hold of `owner`. With `is_token`, `owner` is a library's token, and otherwise
+    /// the owner of a `LOCK.*` call.
     #[cold]
     pub fn report_missing_hold(&self, key: &LockKey, (owner, is_token): (&[u8], bool), client: &EventClient) {
         let (has_lapsed_here, at) = (self.take_lapsed(key, owner, is_token), self.clock.now());
@@ -318,7 +319,7 @@ impl Holds {
         }
     }
 
-    /// Whether this node has seen a lease end that such a call may be about.
+    /// Whether this node has seen a lease on `key` end without a release, which may have been that of `owner`.
     pub fn take_lapsed(&self, key: &LockKey, owner: &[u8], is_token: bool) -> bool {
         let hold = is_token.then(|| HoldId::from_set_nx_value(owner));
         let hold_key = if is_token { token_hold_key(key, owner) } else { key.for_holder(owner) };

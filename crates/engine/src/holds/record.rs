@@ -86,7 +86,8 @@ impl HoldRecord {
         self.expires_at.is_some_and(|until| until.get() > now.0)
     }
 
-    /// Whether less than a fifth of its first lease is left. A later lease counts from another time, and a renewal keeps it short.
+    /// Whether less than a fifth of the hold's first lease is left. Later leases are ignored: they do not count from the grant, and a
+    /// renewed lease is always short.
     #[inline]
     pub fn is_near_expiry(&self, now: MonotonicTime) -> bool {
         let is_near = |until: MonotonicTime| until.micros_since(now) < now.micros_since(self.granted_at()) / 4;

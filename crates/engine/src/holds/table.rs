@@ -48,7 +48,7 @@ impl HoldShard {
     ///
     /// A limited number of others is kept. A hold may have been extended unseen, and one that seems released may be the next hold, if the
     /// release was recorded late. Holds without a lease are dropped last, because they are the ones that get stuck.
-    fn drop_expired(&mut self, ends: &LeaseEnds, now: MonotonicTime) -> usize {
+    fn drop_expired(&mut self, ends: &LeaseEndRecorder, now: MonotonicTime) -> usize {
         let mut live = 0;
         let mut unlimited = 0;
         for hold in self.records.values() {
@@ -85,7 +85,7 @@ impl HoldShard {
         });
     }
 
-    fn make_room(&mut self, ends: &LeaseEnds, now: MonotonicTime) -> bool {
+    fn make_room(&mut self, ends: &LeaseEndRecorder, now: MonotonicTime) -> bool {
         if self.records.len() >= self.sweep_at_len.max(SHARD_SWEEP_MIN_HOLDS)
             && (self.records.len() < HOLDS_PER_SHARD_MAX || now >= self.next_sweep)
         {
@@ -95,15 +95,15 @@ impl HoldShard {
     }
 }
 
-/// Learns how the leases in the table end.
+/// Reports the ends of the table's leases to the history, the lapsed holds and the profile.
 #[derive(Debug, Default)]
-struct LeaseEnds {
+struct LeaseEndRecorder {
     history: Arc<HistoryLog>,
     lapsed: LapsedHolds,
     profile: Arc<Profile>,
 }
 
-impl LeaseEnds {
+impl LeaseEndRecorder {
     /// Keeps the end of a lease when its record is dropped or replaced.
     fn record(&self, key_hash: u64, hold: &HoldRecord, now: MonotonicTime) {
         if let Some(event) = hold.lease_end_event(now) {
@@ -140,14 +140,14 @@ impl EndedHoldStatus {
 pub struct HoldTable {
     shards: [Mutex<HoldShard>; HOLD_TABLE_SHARDS],
     untracked_grants: LogRateLimiter,
-    ends: LeaseEnds,
+    ends: LeaseEndRecorder,
     keeps_keys: bool,
 }
 
 impl HoldTable {
     pub fn new(history: Arc<HistoryLog>, profile: Arc<Profile>, keeps_keys: bool) -> Self {
         HoldTable {
-            ends: LeaseEnds { history, profile, lapsed: LapsedHolds::default() },
+            ends: LeaseEndRecorder { history, profile, lapsed: LapsedHolds::default() },
             keeps_keys,
             ..HoldTable::default()
         }
@@ -277,7 +277,8 @@ impl HoldTable {
         status
     }
 
-    /// Whether the lease of a library's `hold`, or else of a `LOCK.*` hold, has ended without a release. Once its record is gone, it says so only once.
+    /// Whether a lease has ended without a release: that of a library's `hold`, or of any `LOCK.*` hold if `hold` is `None`. Once the
+    /// hold's record is gone, this returns `true` only once.
     pub(super) fn take_lapsed(&self, key: &LockKey, hold: Option<HoldId>, now: MonotonicTime) -> bool {
         let (hash, shard) = self.shard(key);
         let is_named = |id: HoldId| hold.map_or(id.fence().is_some(), |hold| hold == id);

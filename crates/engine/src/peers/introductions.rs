@@ -1,4 +1,4 @@
-//! Joins this node's introductions into few messages. No I/O.
+//! Batches this node's introductions into few messages. No I/O.
 //!
 //! After a failover all nodes subscribe again, and each needs an introduction from every other. One message for each would grow with the
 //! square of the nodes. So the first introduction is sent at once, and later ones wait for a growing delay and share one heartbeat.
@@ -65,7 +65,7 @@ mod tests {
 
     fn introduction(node: u64, subscription_id: u64) -> PeerIntroduction {
         let recipient = format!("n{node}").into();
-        PeerIntroduction { recipient, run_id: 1, subscription_id, knows_recipient: false, can_be_joined: true }
+        PeerIntroduction { recipient, run_id: 1, subscription_id, knows_recipient: false, can_be_batched: true }
     }
 
     fn at(ms: u64) -> MonotonicTime {

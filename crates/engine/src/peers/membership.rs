@@ -189,7 +189,8 @@ impl Membership {
         self.sign(None, &announcement.encode(kind, false, &further_fields))
     }
 
-    /// Builds a signed short heartbeat, if that tells the peers as much as a whole one. A short message has no room for a second MAC.
+    /// Builds a signed short heartbeat. `None` if the peers need a whole one, or if two keys must sign it, because a short message has no
+    /// room for a second MAC.
     pub(crate) fn short_heartbeat(&self, load: NodeStatus, now: MonotonicTime) -> Option<Vec<u8>> {
         let digest = self.announcement(load, now).digest();
         let is_enough = self.roster().is_short_heartbeat_enough(digest) && self.signing_keys.lock().previous.is_none();
@@ -274,7 +275,7 @@ impl Membership {
         self.is_handing_over.load(Ordering::Relaxed)
     }
 
-    /// Has the goodbye say that no peer has accepted this many leases.
+    /// Sets the number of leases that no peer has accepted, which the goodbye reports.
     pub(crate) fn set_remaining_leases(&self, count: u64) {
         self.remaining_leases.store(count, Ordering::Relaxed);
     }
@@ -299,7 +300,7 @@ impl Membership {
         }
     }
 
-    /// Verifies and handles a message from the channel of short ones.
+    /// Verifies and handles a message from the channel for short messages.
     pub(crate) fn on_short_message(&self, signed: &[u8], now: MonotonicTime) -> NodeMessageAction<'static> {
         let message = self.signing_keys.lock().verify_short(signed);
         match message.map(ShortMessage::decode) {

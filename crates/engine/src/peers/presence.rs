@@ -14,14 +14,15 @@ use super::wire::{encode_resp_array, parse_number};
 
 /// The version of the shared upstream data and node messages that this release writes. Announced as `writes`.
 pub const DATA_FORMAT_VERSION: u64 = 5;
-/// The format that a peer must understand to share an upstream with this node. Announced as `format`. It is the first one, so that
-/// nodes of all formats can query each other, and health can name those that are too old for a recovery.
+/// The format that a peer must understand to share an upstream with this node. Announced as `format`. It is format 1, so that nodes of all
+/// formats can query each other, and health can name those that are too old for a recovery.
 const REQUIRED_DATA_FORMAT: u64 = 1;
 /// The newest format that this release understands. Announced as `reads`. A format is read for one release before it is required, so that
 /// consecutive releases can share an upstream.
 const READABLE_DATA_FORMAT_MAX: u64 = 5;
 
-/// Nodes of this format and later ones read short heartbeats, and introductions and one-way requests on the channel of all nodes.
+/// Nodes of this format and later ones understand short heartbeats. They also accept introductions and one-way requests on the broadcast
+/// channel.
 pub(super) const BROADCAST_FORMAT: u64 = 5;
 
 /// Text fields of an announcement are truncated to this many bytes.
@@ -63,8 +64,8 @@ pub struct PeerIntroduction {
     pub subscription_id: u64,
     /// If `false`, the recipient must introduce itself in return.
     pub knows_recipient: bool,
-    /// The recipient is a peer already, and reads an introduction that is part of a heartbeat.
-    pub can_be_joined: bool,
+    /// The introduction may wait and be sent as part of a heartbeat: the recipient is already a peer, and understands that form.
+    pub can_be_batched: bool,
 }
 
 /// The statistics and fence state that a node sends its peers in each heartbeat.
@@ -134,7 +135,8 @@ pub struct Announcement<'a> {
 }
 
 impl Announcement<'_> {
-    /// Covers the sender and all that can change, except for the highest fence. Peers only compare it, so the hash may differ by version.
+    /// Hashes the sender and all fields that can change, except the highest fence. Peers only compare digests and never compute them, so
+    /// the hash function may differ between versions.
     pub fn digest(&self) -> u64 {
         let sender = (&self.node.id, self.node.run_id, self.subscription_id);
         let state = (NodeStatus { max_fence: 0, ..self.status }, self.discovery, self.is_leader);
@@ -183,8 +185,8 @@ impl Announcement<'_> {
     }
 }
 
-/// The field with which a heartbeat introduces its sender. It has a line for each recipient: its subscription ID, 1 if the sender knows
-/// it, and its ID, which has no control characters.
+/// Encodes the field with which a heartbeat introduces its sender. Each recipient gets a line: its subscription ID, 1 if the sender knows
+/// it and otherwise 0, and its node ID, which has no control characters.
 pub fn encode_introductions(introductions: &[PeerIntroduction]) -> Vec<Vec<u8>> {
     let line =
         |to: &PeerIntroduction| format!("{} {} {}\n", to.subscription_id, u8::from(to.knows_recipient), to.recipient);
@@ -207,7 +209,7 @@ impl<'a> NodeMessage<'a> {
         NodeMessage { envelope, kind, fields: values }
     }
 
-    /// `None` unless the message introduces its sender to this subscription of the node `id`. Otherwise, whether the sender knows that node.
+    /// If the message introduces its sender to this subscription of the node `id`, returns whether the sender knows that node.
     pub fn introduction_to(&self, id: &str, subscription_id: u64) -> Option<bool> {
         if let Some(to) = self.envelope.to {
             let is_addressed = self.kind == b"meet" && to.id == id && to.subscription_id == subscription_id;

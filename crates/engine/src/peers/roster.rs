@@ -1,7 +1,7 @@
-//! The membership protocol, without I/O. After subscribing, a node announces itself on `lockgate:nodes`, and each peer replies with
-//! an introduction: on that node's own channel, or [in a heartbeat](super::introductions) to several. Nodes with peers send heartbeats, which are
-//! [short](super::short_message) while nothing changes. A peer that is silent for the node timeout is declared dead. A lone node sends nothing once it has received its own announcement. No
-//! membership state is stored upstream.
+//! The membership protocol, without I/O. After subscribing, a node announces itself on `lockgate:nodes`, and each peer replies with an
+//! introduction: on that node's own channel, or [in a heartbeat](super::introductions) that serves several nodes. Nodes with peers send
+//! heartbeats, which are [short](super::short_message) while nothing changes. A peer that is silent for the node timeout is declared dead.
+//! A lone node sends nothing once it has received its own announcement. No membership state is stored upstream.
 //!
 //! A peer counts as alive only after it has addressed this node's current subscription, and its sequence numbers must increase. So a
 //! replayed message cannot revive a dead node, remove a live one or repeat a request.
@@ -46,7 +46,7 @@ pub struct PeerRoster {
     /// The nodes that have said goodbye, as [`run_name`]s, each with the number of its leases that no peer has accepted. Older data can
     /// still list them.
     stopped_nodes: VecDeque<(String, u64)>,
-    /// The sum of those numbers, until this node has looked for the leases upstream.
+    /// The leases that stopped nodes have left to no peer, and that this node has not yet looked for upstream.
     unsearched_leases: u64,
     clean_departures: FastSet<Arc<str>>,
     locks_lost_at: Option<MonotonicTime>,
@@ -164,7 +164,7 @@ impl PeerRoster {
             }
         }
         // A node that has just started is answered at once, because no recovery would wait for it until then.
-        let can_be_joined = self
+        let can_be_batched = self
             .peers
             .get(envelope.from)
             .is_some_and(|peer| peer.run_id == envelope.run_id && peer.format_version >= BROADCAST_FORMAT);
@@ -194,8 +194,8 @@ impl PeerRoster {
         if let Some(peer) = self.peers.get(envelope.from) {
             self.discovery.clients.add(peer.discovery.clients);
         }
-        let introduction = introduction.map(|to| PeerIntroduction { can_be_joined, ..to });
-        let introduction = introduction.filter(|_| can_be_joined || self.try_count_introduction(now));
+        let introduction = introduction.map(|to| PeerIntroduction { can_be_batched, ..to });
+        let introduction = introduction.filter(|_| can_be_batched || self.try_count_introduction(now));
         self.has_introduced_itself |= introduction.is_some();
         introduction.map_or(NodeMessageAction::None, NodeMessageAction::Introduce)
     }
@@ -203,7 +203,8 @@ impl PeerRoster {
     pub fn on_short_message(&mut self, message: ShortMessage, now: MonotonicTime) -> NodeMessageAction<'static> {
         match message {
             ShortMessage::Heartbeat { digest, .. } if digest == self.broadcast_digest => {
-                // The digest is that of an earlier subscription until this node has announced the present one.
+                // Until this node has received its present announcement, the heartbeat may be from an earlier subscription, and proves
+                // nothing.
                 self.last_own_message_at = self.last_own_message_at.map(|_| now);
             }
             ShortMessage::Heartbeat { digest, sequence, max_fence } => {
@@ -513,7 +514,7 @@ impl PeerRoster {
         self.stopped_nodes.iter().any(|(stopped, _)| stopped == name)
     }
 
-    /// Whether it has stopped, and a peer has accepted all its leases.
+    /// Whether the node with this [`run_name`] has stopped, and a peer has accepted all its leases.
     pub fn has_handed_over(&self, name: &str) -> bool {
         self.stopped_nodes.iter().any(|(stopped, remaining_leases)| stopped == name && *remaining_leases == 0)
     }
@@ -523,7 +524,7 @@ impl PeerRoster {
         self.unsearched_leases
     }
 
-    /// Records that `count` of those are taken over, or counted by a master's roster.
+    /// Records that `count` of the [unsearched leases](Self::unsearched_leases) have been taken over, or are counted by a master's roster.
     pub fn mark_leases_searched(&mut self, count: u64) {
         self.unsearched_leases -= count;
     }
@@ -610,8 +611,8 @@ impl PeerRoster {
         self.peers_changed.notify_one();
     }
 
-    /// Whether the sender knows this node, if the message is an introduction and no replay: it has this node's current subscription ID,
-    /// and was not sent before its sender departed.
+    /// If the message is an introduction and not a replay, returns whether its sender knows this node. It is not a replay if it has this
+    /// node's current subscription ID, and was not sent before its sender departed.
     fn introduction_in(&self, message: &NodeMessage<'_>) -> Option<bool> {
         let knows = message.introduction_to(&self.local_node.id, self.subscription_id)?;
         let last = self.departed_peer_sequences.get(&(message.envelope.from.into(), message.envelope.run_id));
@@ -623,7 +624,8 @@ impl PeerRoster {
         self.peers.get(id).is_some_and(|peer| peer.run_id == run_id && peer.has_completed_handshake)
     }
 
-    /// Counts an introduction that is sent alone, or a request for an announcement. Returns `false` if it exceeds the rate limit of `PEERS_MAX` per heartbeat interval.
+    /// Counts an introduction that is sent alone, or a request for an announcement. Returns `false` if it exceeds the rate limit of
+    /// `PEERS_MAX` per heartbeat interval.
     fn try_count_introduction(&mut self, now: MonotonicTime) -> bool {
         if self.introduction_rate_window.0.plus_ms(self.local_node.heartbeat_interval_ms) <= now {
             self.introduction_rate_window = (now, 0);
@@ -640,7 +642,7 @@ pub fn run_name(id: &str, run_id: u64) -> String {
 
 fn introduction_for_sender(message: &NodeMessage<'_>, knows_recipient: bool) -> PeerIntroduction {
     let MessageEnvelope { from, run_id, subscription_id, .. } = message.envelope;
-    PeerIntroduction { recipient: from.into(), run_id, subscription_id, knows_recipient, can_be_joined: false }
+    PeerIntroduction { recipient: from.into(), run_id, subscription_id, knows_recipient, can_be_batched: false }
 }
 
 fn log_new_peer(node: &str, peer: &Peer, local_node: &LocalNode) {

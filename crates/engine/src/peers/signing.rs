@@ -108,7 +108,7 @@ impl SigningKey {
         parse_envelope(fields).ok_or(SignatureError::InvalidMac)
     }
 
-    /// Appends the MAC of a short message. Its first byte tells it from the list that [`Self::sign`] authenticates.
+    /// Appends the MAC to a short message. The message's first byte distinguishes it from the RESP array that [`Self::sign`] authenticates.
     pub(super) fn sign_short(&self, message: &[u8]) -> Vec<u8> {
         [message, &hmac::sign(&self.hmac_key(), message).as_ref()[..SHORT_MAC_BYTES]].concat()
     }

@@ -25,7 +25,7 @@ use lockgate_core::detect::{KeyContent, is_identifier};
 
 /// `LOCK.INFO` names this many owners of a group.
 const LISTED_OWNERS_MAX: usize = 100;
-/// A list has at most this many keys only for their waiters.
+/// A list includes at most this many keys that the scan has not found, but that have waiters.
 const CONTENDED_KEYS_MAX: usize = 100;
 /// It does not repeat the name, which can be a secret such as a session's ID.
 const DATA_KEY_ERROR: &str = "ERR this key is not a lock";
@@ -223,7 +223,7 @@ impl LockListing {
             _ if self.is_known_lock(&key, &lock, &report) && !is_last_page => return None,
             // A freeze lists its own queues.
             None if self.store.freezes().find(&key).is_some() => return None,
-            // It may be a cached document.
+            // The value may be a cached document, so it is not shown.
             Some(held) if !is_identifier(&held.value) && !self.is_known_lock(&key, &lock, &report) => {
                 lock.held = Some(HeldLock { value: Arc::default(), ..*held });
             }

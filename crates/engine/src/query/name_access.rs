@@ -1,5 +1,5 @@
-//! Which names a command may show that its caller has not given. A pattern names locks too, so the caller must be allowed to read a key of
-//! that name: the user of `~locks:*` sees `locks:job:*`, and not `orders:*`.
+//! Decides which names a reply may show when the caller has not supplied them. A pattern reveals names too, so the caller must be allowed
+//! to read a key that is named like the pattern: a user with `~locks:*` sees `locks:job:*`, but not `orders:*`.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::clock::Clock;
 use crate::context::RequestContext;
 
-/// Status commands answer during an outage too.
+/// Short, because status commands must answer during an outage too.
 const PROBE_TIMEOUT_MS: u64 = 250;
 /// The upstream is asked about at most this many patterns in one call, and the others are left out.
 const PROBED_PATTERNS_MAX: usize = 1000;
@@ -40,7 +40,7 @@ impl VisibleNames {
 
 pub struct NameAccess {
     clock: Clock,
-    /// The upstream's users that could not read all keys when it last answered. They see no pattern while it does not.
+    /// The users that could not read all keys when the upstream last answered. They see no patterns while the upstream does not answer.
     restricted_users: Mutex<FastSet<Arc<[u8]>>>,
 }
 
@@ -49,7 +49,7 @@ impl NameAccess {
         NameAccess { clock, restricted_users: Mutex::default() }
     }
 
-    /// Which of `patterns` the caller may see. They are listed only for a caller that may not read all keys.
+    /// Which of `patterns` the caller may see. `patterns` is called only if the caller may not read all keys.
     pub async fn check<C: Caller>(
         &self,
         ctx: &RequestContext<C>,

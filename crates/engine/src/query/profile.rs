@@ -47,7 +47,7 @@ impl ProfileQuery<'_> {
             }
             let mut are_readable = check_readable(ctx, kind.keys.iter().map(|(name, _)| &**name)).await?.into_iter();
             kind.keys.retain(|_| are_readable.next() == Some(true));
-            // A pattern tells of names too.
+            // A pattern reveals names too, so a kind is shown only if the caller may read one of its keys.
             shown.extend((!kind.keys.is_empty()).then(|| kind_reply(&kind)));
         }
         Ok(array(shown))

@@ -1,5 +1,5 @@
-//! A node without an upstream. It is shown the calls of clients with what they did to their keys, and passes them through the same planning,
-//! detection and ledger as a running node. `lockgate learn` asks it which locks would be restored. No I/O.
+//! A node without an upstream. It is given clients' calls together with their effects on the keys, and passes them through the same
+//! planning, detection and ledger as a running node. `lockgate learn` asks it which locks would be restored. No I/O.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::epoch::MasterIdentity;
 
 use super::LockService;
-use crate::detection::judge_waiter;
+use crate::detection::detect_from_waiter;
 use crate::forwarded::{WriteCommand, WritePlan, WriteSource};
 use crate::settings::{LockKeyRule, LockKeyRules, LockSettings, RuleEffect};
 
@@ -87,7 +87,8 @@ impl DryRun {
         table.finish_adoptions(table.take_adoptions().len());
     }
 
-    /// Whether `call` is a library's known script, which the lock engine runs in its place. A `SET NX` is recorded alike on both ways.
+    /// Whether `call` is a library's known script, which the lock engine runs in its place. A `SET NX` needs no such check, because it is
+    /// recorded the same way whether the engine runs it or it is forwarded.
     fn is_run_by_engine(&self, rules: &LockKeyRules, call: &SeenCall) -> bool {
         let Some(script) = rules.known_lock_scripts().parse_eval(args(&call.command)) else { return false };
         let (name, token) = (script.set_nx_args.key, script.set_nx_args.value);
@@ -99,13 +100,14 @@ impl DryRun {
         is_lock
     }
 
-    /// Does what a node does every few seconds. `content_of` returns what a key holds now.
+    /// Detects families by their waiters and expires old attempts, as a running node does every few seconds. `content_of` returns what a
+    /// key holds now.
     pub fn check_waiters(&self, content_of: impl Fn(&[u8]) -> KeyContent) {
         let state = &self.service.state;
         for (key, token) in state.detection_table.take_suspected_waiters() {
             let KeyContent { kind, left_ms, bytes, .. } = content_of(&key.name);
             let probe = KeyProbe { kind, left_ms, stored_mask: (*bytes == *token).into(), ..KeyProbe::default() };
-            judge_waiter(&self.service.libraries.learner, &key, &token, &probe);
+            detect_from_waiter(&self.service.libraries.learner, &key, &token, &probe);
         }
         state.detection_table.expire_attempts(state.clock.now());
     }

@@ -61,7 +61,8 @@ pub struct FailoverSettings {
     pub memory_bytes: u64,
 }
 
-/// [`FailoverSettings::rejoin_ms`] for a grace period. Tests start thousands of new servers, so they wait only if they ask for it.
+/// [`FailoverSettings::rejoin_ms`] for a grace period. Tests start thousands of new servers, so a test build waits only if
+/// `LOCKGATE_TEST_REJOIN` is set.
 pub fn rejoin_ms(grace_ms: u64) -> u64 {
     #[cfg(feature = "testing")]
     if std::env::var_os("LOCKGATE_TEST_REJOIN").is_none() {

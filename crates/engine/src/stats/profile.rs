@@ -17,7 +17,7 @@ type FamilyOf = Box<dyn Fn(&LockKey) -> Option<Vec<u8>> + Send + Sync>;
 pub struct Profile {
     shards: Box<[Mutex<Kinds>]>,
     family_of: FamilyOf,
-    /// The labels that metrics have had. They keep their series, so that no counter falls.
+    /// The labels that have been reported so far. Each keeps its series, so that no counter decreases.
     labels: Mutex<Vec<String>>,
 }
 
@@ -39,7 +39,7 @@ impl Profile {
         Profile { shards: (0..COUNTER_SHARDS).map(|_| Mutex::default()).collect(), family_of, labels: Mutex::default() }
     }
 
-    /// Changes the kind of `lock`, which is no hold key.
+    /// Applies `change` to the totals of the kind that `lock` belongs to. `lock` must not be a hold key.
     #[inline]
     pub fn update(&self, lock: &LockKey, change: impl FnOnce(&mut Kind)) {
         change(self.shards[thread_shard_index()].lock().of_key(lock, &*self.family_of));

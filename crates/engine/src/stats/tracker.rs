@@ -13,7 +13,7 @@ use crate::history::{HistoryEvent, HistoryKind};
 
 use crate::reply::{CallResult, LockReply};
 
-/// Stands for the wait of a poller whose retry is granted.
+/// The value of `wait_ms` that marks a request as a poller's granted retry.
 const RETRY_WAIT_MS: u64 = u64::MAX;
 
 /// A lock request, as statistics and events describe it.

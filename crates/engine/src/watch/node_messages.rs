@@ -19,8 +19,8 @@ use crate::peers::{
 
 /// The channel for announcements, heartbeats and one-way requests to all peers.
 const NODE_BROADCAST_CHANNEL: &[u8] = b"lockgate:nodes";
-/// The channel for short messages, which earlier formats would take for forged ones. It is named like the channel of a node without an
-/// ID, so that an ACL which allows the nodes' channels allows this one too.
+/// The channel for short messages. They need their own channel, because nodes before format 5 would reject them as forged. It is named like
+/// the channel of a node with an empty ID, so that an ACL which allows the nodes' channels allows this one too.
 pub const SHORT_MESSAGE_CHANNEL: &[u8] = b"lockgate:node:";
 
 /// The channel for introductions and RPC messages to `node`.
@@ -153,7 +153,7 @@ impl NodeMessenger {
 
     /// Sends the introduction now, or leaves it to [`Self::send_due_introductions`].
     pub fn introduce(&mut self, link: &mut NodeWatchLink, introduction: PeerIntroduction) {
-        if introduction.can_be_joined {
+        if introduction.can_be_batched {
             self.introductions.add(introduction);
         } else {
             self.send_introduction(link, &introduction);
@@ -189,7 +189,7 @@ impl NodeMessenger {
         link.send(&[b"PUBLISH", &node_channel_name(&recipient.recipient), &message], WatchReply::Published);
     }
 
-    /// A heartbeat takes the waiting introductions along.
+    /// A heartbeat also carries the pending introductions.
     fn publish_presence(&mut self, link: &mut NodeWatchLink, kind: &str) {
         let introductions = if kind == "alive" { self.take_introductions() } else { Vec::new() };
         self.publish_presence_with(link, kind, &introductions);

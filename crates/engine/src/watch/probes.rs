@@ -22,7 +22,8 @@ use crate::peers::{Membership, parse_number};
 /// Waiters on different nodes are ordered by the upstream's clock, so a reading with a longer round trip is repeated a few times.
 const CLOCK_ROUND_TRIP_MAX_US: u64 = 1000;
 const CLOCK_REPEATS_MAX: u32 = 16;
-/// The reply to a check can cause the next request for one, for as long as the workers' links lead to another server.
+/// The shortest interval between requested checks. While the workers' links lead to another server, the reply to each check can cause a
+/// request for the next.
 const REQUESTED_CHECK_INTERVAL_MS: u64 = 5;
 
 /// What is known about the connected server.

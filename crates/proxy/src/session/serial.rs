@@ -106,7 +106,7 @@ async fn route_serial_command(
 ) -> SerialResult {
     let (name, upstream) = (&command[frame.name_range.clone()], conn.worker().links().upstream_info());
     let handling = upstream.table.find(name).map(|entry| entry.handling);
-    // Such a command takes its own place first.
+    // A subscription or a blocking command must first register in the arrival order, so `run_in_arrival_order` handles it.
     if !matches!(handling, Some(Handling::Dedicated(reason)) if keeps_arrival_order(reason))
         && conn.worker().shared.arrival_order.must_wait(command)
     {
@@ -326,7 +326,7 @@ async fn run_in_arrival_order(
     let shared = conn.worker().shared.clone();
     let place = shared.arrival_order.enter(command);
     conn.require_dedicated_link(reason).await?;
-    // The order among subscriptions has no effect, and that among blocked clients decides who is served first.
+    // The order among subscriptions does not matter, but the order among blocked clients decides who is served first.
     if reason == DedicatedReason::Blocking {
         conn.while_connected(shared.arrival_order.wait_for_earlier(command, place.as_ref())).await?;
     }

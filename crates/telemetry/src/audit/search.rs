@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::file::archive_path;
 
 const BLOCK_BYTES: u64 = 1 << 20;
-/// A record can follow others that are this much later, as that of an expiry does.
+/// A record's time can be this much earlier than that of records written before it, as for an expiry.
 const DISORDER_MS: u64 = 60_000;
 
 pub struct AuditSearch<'a> {

@@ -163,12 +163,12 @@ pub trait Caller: Clone + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Resolves when a poll has closed the slots that have changed until now. It does nothing if the slot of `key` is known to be moving.
+    /// Resolves when a new poll has closed all slots that have changed so far. Does nothing if the slot of `key` is known to be moving.
     fn refresh_slots(&self, _key: &[u8]) -> LocalBoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 
-    /// Asks the owner of the moving slot of `key` whether it has given the move up, which closes the slot.
+    /// Asks the owner of the moving slot of `key` whether it has given up the move. If so, the slot is closed.
     fn has_move_ended(&self, _key: &[u8]) -> LocalBoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))
     }

@@ -31,7 +31,8 @@ const FAST_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 const FAST_REFRESH_DURATION: Duration = Duration::from_secs(2);
 /// After the first node has answered `CLUSTER NODES`, how long to wait for the other nodes.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
-/// The same if a slot has moved, and one of its masters is among them. Without its answer the move counts as a loss.
+/// Replaces [`LATE_REPLY_TIMEOUT`] if a slot has moved and one of its masters has not answered. Without that answer, the move counts as a
+/// possible loss.
 const MOVE_REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A burst of requests within this time causes only one refresh.
 const REQUEST_WINDOW: Duration = Duration::from_millis(1);
@@ -133,7 +134,8 @@ impl SlotMapPoller<'_> {
         while let Ok(Some(response)) = tokio::time::timeout_at(until, queries.next()).await {
             let Some((address, (link, view, identity))) = response else { continue };
             self.links.insert(address.clone(), link);
-            // Another address, such as a seed's, may be that of a balancer.
+            // Trust the identity only if the node was reached at its own address. Another address, such as a seed's, may be a load
+            // balancer.
             identities.extend(view.reporter().filter(|(_, own)| **own == address).map(|(id, _)| (id.into(), identity)));
             views.push((address, view));
             let grace = if self.identity.needs_more_views(&views) { CLUSTER_VOTE_TIMEOUT } else { late_timeout };

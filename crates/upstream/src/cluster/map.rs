@@ -26,8 +26,8 @@ pub struct SlotMaster {
     pub first_slot: Slot,
     /// Its lowest slot that is not being moved, or else its lowest one. A command with several keys may fail in a moving slot.
     pub(crate) first_stable_slot: Slot,
-    /// One of its slots that is not being moved, or else its lowest one. It is the first in a scrambled order, so it rarely changes
-    /// while ranges of slots come and go.
+    /// One of its slots that is not being moved, or else its lowest slot. The choice is the first in a scrambled order, so it rarely
+    /// changes when ranges of slots are added or removed.
     pub(crate) steady_slot: Slot,
     pub(crate) config_epoch: u64,
 }
@@ -44,7 +44,7 @@ pub struct SlotMap {
     pub(crate) open_slots: BTreeSet<Slot>,
     /// The slots that a master says it is importing.
     pub(crate) imported_slots: SlotSet,
-    /// For each slot that its owner says it is migrating.
+    /// The importer of each slot whose owner says that it is migrating the slot.
     pub(crate) importers: BTreeMap<u16, Importer>,
     /// The ID of each replica's master.
     pub(crate) replicas: BTreeMap<Box<str>, Box<str>>,
@@ -144,7 +144,8 @@ impl SlotMap {
         }
     }
 
-    /// Adds what a master says about itself. Valkey's replicas list their masters' moves too, and keep them for a while after their end.
+    /// Adds the moves that a master reports for itself. Replicas are not asked: Valkey's list their masters' moves, even for a while after
+    /// those have ended.
     fn add_moves(&mut self, reporter: &ClusterNodesEntry, known: &BTreeMap<&str, &ClusterNodesEntry>) {
         for OpenSlot { slot, is_importing, other_id } in &reporter.moves {
             let is_owner = self.master_of(slot.number()).is_some_and(|owner| owner.id == reporter.id);
@@ -198,8 +199,8 @@ impl SlotMap {
 
 /// Returns the distinct claims on slots, and for each slot the index of the one that wins, or [`UNASSIGNED_SLOT`].
 ///
-/// The highest config epoch wins, but a claim that the node itself denies comes last. The source of a move may have been told of its end
-/// before it hears of the importer's new epoch, and would otherwise seem to have the slot back.
+/// The highest config epoch wins, but a claim ranks last if the node that it names denies it. The source of a move can learn that the move
+/// has ended before it learns the importer's new epoch, and would otherwise seem to have the slot back.
 fn find_claims(views: &[ClusterView]) -> (Vec<&ClusterNodesEntry>, Vec<u16>) {
     let entries = || views.iter().flat_map(|view| &view.nodes);
     let own_reports: HashMap<&str, &ClusterNodesEntry> =
@@ -252,7 +253,7 @@ struct ClusterNodesEntry {
     /// A replica could replace its master, unless it never fails over, or most masters report it as down.
     is_promotable: bool,
     is_myself: bool,
-    /// A node reports only its own.
+    /// Listed only in the line of the reporting node.
     moves: Vec<OpenSlot>,
 }
 

@@ -1,7 +1,8 @@
 //! Finds out whether the owner of a slot is still moving it.
 //!
-//! A lock's key has moved, and an operator gives the move up. The owner then finds the key absent, and would grant the lock again. Nothing in
-//! its reply shows that. But while the move lasts, the owner answers `ASK` for a key that never exists.
+//! Suppose that a lock's key has moved, and an operator then gives up the move. The owner finds the key absent and would grant the lock
+//! again, and nothing in its reply shows the problem. The probe does: the owner answers `ASK` for a key that never exists, but only while
+//! the move lasts.
 
 use std::sync::Arc;
 
@@ -33,7 +34,8 @@ impl MoveProbe {
     }
 }
 
-/// For a probe that directly precedes a command on a lock. That command has run, so its reply must not count.
+/// Handles the reply to a probe that directly precedes a command on a lock. If the move is over, that command has already run on the owner,
+/// so its reply must not count.
 impl ReplySink for MoveProbe {
     fn deliver(&self, bytes: &[u8], _completed: u32) {
         // The rest of a redirect can begin with the colon of its address.

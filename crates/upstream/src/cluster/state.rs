@@ -30,7 +30,7 @@ pub struct ClusterState {
     announced_nodes: Mutex<Vec<AnnouncedNode>>,
     pub(crate) endpoint_type: Mutex<EndpointType>,
     pub(super) connections: ConnectionRegistry,
-    /// A worker routes a slot by a `MOVED` reply, until it gets the next map.
+    /// Some worker routes a slot by a `MOVED` reply, and does so until it gets the next map.
     pub(super) has_redirects: AtomicBool,
     /// Unset without reclaim, and no slot is ever closed then.
     pub(super) epoch_gate: OnceLock<Arc<EpochGate>>,
@@ -73,7 +73,7 @@ impl ClusterState {
         (self.map.borrow().clone(), !is_stable)
     }
 
-    /// Applies a poll that began when the slots had this version. Those that have changed are closed before the new map is used.
+    /// Applies a poll that began at version `begun_at` of the slot table. Slots that have changed are closed before the new map is used.
     pub(super) fn apply_poll(&self, poll: Poll, begun_at: Version) {
         if let Some(gate) = self.epoch_gate.get() {
             self.slots.update(|table| table.apply_poll(&poll, begun_at, gate.is_active()));

@@ -61,7 +61,7 @@ impl MasterConfirmation {
         MasterConfirmation { is_exclusive, ..self }
     }
 
-    /// Whether the server at `master` is known to be a master right now, or nothing can tell.
+    /// Whether the server at `master` is confirmed as a master right now. Always `true` while no confirmation is required.
     pub fn is_confirmed(&self, master: &Address) -> bool {
         self.state.lock().is_confirmed(master, self.now())
     }

@@ -88,7 +88,7 @@ pub struct EpochGate {
     is_active: AtomicBool,
     is_stopped: AtomicBool,
     left_count: AtomicU64,
-    /// The two parts of [`Self::write_known_epochs`].
+    /// What [`Self::write_known_epochs`] writes: the replication IDs of known promotions, and a cluster's config epochs.
     known_epochs: RwLock<[Vec<u8>; 2]>,
     pub start_waits: StartWaits,
 }
@@ -192,7 +192,7 @@ impl EpochGate {
     pub fn open(&self, epoch: &Epoch, min_trusted_fence: Option<u64>) {
         epoch.min_trusted_fence.store(min_trusted_fence.unwrap_or(u64::MAX), Ordering::Relaxed);
         epoch.is_recovered.store(true, Ordering::SeqCst);
-        self.list_promotions();
+        self.update_known_promotions();
         let _ = epoch.state.compare_exchange(CLOSED, OPEN, Ordering::SeqCst, Ordering::SeqCst);
         self.decisions.raise();
     }
@@ -203,7 +203,7 @@ impl EpochGate {
         self.request_opening();
     }
 
-    fn list_promotions(&self) {
+    fn update_known_promotions(&self) {
         let epochs = self.epochs.lock();
         let recovered = || epochs.iter().filter(|epoch| epoch.is_recovered()).map(|epoch| &epoch.identity);
         let ids = recovered().filter_map(MasterIdentity::promoted_replication_id);
@@ -214,13 +214,13 @@ impl EpochGate {
         };
     }
 
-    /// Call it when the slots are closed that these config epochs of a cluster's masters have changed.
+    /// Sets the config epochs of a cluster's masters. The slots that changed with these epochs must already be closed.
     pub(crate) fn set_config_epochs(&self, epochs: impl Iterator<Item = u64>) {
         self.known_epochs.write()[1] =
             epochs.fold(";".to_owned(), |list, epoch| format!("{list}{epoch};")).into_bytes();
     }
 
-    /// Writes what `lua/lib/epoch.lua` compares a master with. That is nothing if a master denies `INFO`.
+    /// Writes the known epochs with which `lua/lib/epoch.lua` compares a master. Writes nothing if a master denies `INFO`.
     #[inline]
     pub fn write_known_epochs(&self, out: &mut Vec<u8>) {
         let [promotions, config_epochs] = &*self.known_epochs.read();

@@ -1,5 +1,5 @@
-//! The masters on which a node that has just started waits for nodes that it does not know. They may have locks to restore, so nothing is
-//! granted there meanwhile.
+//! The masters on which a node that has just started waits for earlier nodes that it does not know. Those nodes may have locks to restore,
+//! so nothing is granted on these masters meanwhile.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use lockgate_config::url::Address;
 pub struct StartWait {
     pub address: Address,
     pub identity: MasterIdentity,
-    /// It ends earlier if another node shows up.
+    /// The end of the wait, unless another node appears earlier.
     pub until: Instant,
     /// How many checks had been requested when the master was last found without another node's round.
     pub confirmed_checks: u64,
@@ -25,7 +25,7 @@ pub struct StartWait {
 pub struct StartWaits {
     waits: Mutex<Vec<StartWait>>,
     is_waiting: AtomicBool,
-    /// The masters that answer have been checked, so `waits` is not empty by ignorance.
+    /// The masters that answer have been checked, so an empty `waits` means that there is nothing to wait for.
     is_known: AtomicBool,
     changed: Signal,
     check_requested: Signal,
@@ -75,7 +75,8 @@ impl StartWaits {
         self.until_confirmed(applies, 0).await;
     }
 
-    /// Like [`Self::until_waiting`], and has the master checked once more. Another node may have just ended its own wait, and granted.
+    /// Like [`Self::until_waiting`], but only after a new check of the master. Another node may have just ended its own wait and granted a
+    /// lock.
     pub async fn until_still_waiting(&self, applies: impl Fn(&StartWait) -> bool) {
         self.check_requested.raise();
         self.until_confirmed(applies, self.check_requested.count()).await;

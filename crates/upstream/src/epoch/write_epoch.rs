@@ -21,7 +21,7 @@ impl WriteEpoch {
         WriteEpoch { epoch, slots: Some((slots, version)) }
     }
 
-    /// The slots, if any of them has changed since the admission.
+    /// The slot gate and its version at the admission, if the gate has changed since.
     #[inline]
     fn changed_slots(&self) -> Option<(&SlotGate, Version)> {
         let changed = self.slots.as_ref().filter(|(slots, version)| slots.version() != *version);

@@ -167,8 +167,8 @@ impl Link {
         Ok(())
     }
 
-    /// Stops new requests on a shared link that is receiving a large reply. Returns `true` if reading should pause, because the receiver of that
-    /// reply is full and no other receiver has a reply pending.
+    /// Stops new requests on a shared link that is receiving a large reply. Returns `true` if reading should pause, because the receiver of
+    /// that reply is full and no other receiver has a reply pending.
     fn apply_backpressure(&self, cx: &mut Context<'_>, io: &LinkIo) -> bool {
         if io.scanner.is_between_frames() {
             return false;
@@ -179,7 +179,7 @@ impl Link {
         if !is_big {
             return false;
         }
-        // A link of a single client delays nobody else, and what that client tracks would end with it.
+        // A single client's link is not retired: it delays nobody else, and closing it would end that client's tracking.
         if self.push_listener.is_none() && !self.is_retired.replace(true) {
             self.notify_reply_delayed();
         }

@@ -80,7 +80,8 @@ impl DedicatedLinks {
 
     /// Opens an idle link in the background if there is none for `key`.
     ///
-    /// Subscribers keep their links, so each would have to wait for a new one, and a `PUBLISH` through another node would overtake it.
+    /// Subscribers never return their links. Without a spare, each subscriber would wait for a new link, and a `PUBLISH` through another
+    /// node could overtake its subscription.
     pub fn open_spare(self: &Rc<Self>, key: &LinkKey) {
         let is_healthy = self.connector.server_health.breaker_state() == BreakerState::Closed;
         if !is_healthy

@@ -22,13 +22,13 @@ use crate::peers::{
 };
 use crate::tasks::BackgroundTasks;
 
-/// Asks a peer to search its audit log by a [`Filter`]. The response is the Unix time in ms back to which it has searched, and the records.
-/// It is empty without a log.
+/// Asks a peer to search its audit log by a [`Filter`]. The response has the Unix time in ms back to which the peer has searched, followed
+/// by the records. It is empty if the peer has no audit log.
 const RPC_SEARCH_AUDIT: &str = "history_audit";
 const SEARCH_TIME: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What one node's log has.
+/// The matching events from one node's audit log.
 pub(super) struct AuditHistory {
     pub node: Arc<str>,
     pub since_us: u64,
@@ -50,7 +50,7 @@ impl AuditReader {
 
     pub(super) async fn search(&self, filter: &Filter, silent_nodes: &[Arc<str>]) -> Vec<AuditHistory> {
         let request = filter.to_request(RPC_SEARCH_AUDIT);
-        let remote = self.collector.query_current_peers(TIMEOUT, silent_nodes, &request);
+        let remote = self.collector.query_searchable_peers(TIMEOUT, silent_nodes, &request);
         let (remote, local) = join(remote, self.search_local(filter.clone())).await;
         let decode = |(node, fields): (Arc<str>, RpcArgs)| {
             let (since_ms, records) = fields.split_first()?;
@@ -111,7 +111,7 @@ fn read_records(path: &Path, filter: &Filter, deadline: Instant) -> RpcArgs {
     take_up_to_bytes(fields.into_iter().flatten(), RPC_RESPONSE_BYTES_MAX, Vec::len).collect()
 }
 
-/// The database, the key and the event of a record. `None` if the history has no such events.
+/// The database, the key and the event of an audit record. `None` if the record is not of a kind that the history shows.
 fn to_entry(record: &Value) -> Option<(Db, Arc<[u8]>, HistoryEntry)> {
     let text = |name: &str| bytes_from_json(&record[name]).unwrap_or_default();
     let other = bytes_from_json(&record["other_owner"]).map(|owner| OtherHolder {

@@ -17,19 +17,19 @@ use crate::holds::Holds;
 use crate::peers::{Membership, PeerRpc, RpcArgs, RpcRequest, RpcResponses, encode_number};
 use crate::settings::LockSettings;
 
-/// Asks a peer for its latest events of a key. The arguments limit their number, and since format 5 their Unix time in µs. The response is
-/// empty if the peer keeps no history.
+/// Asks a peer for its latest events of a key. The arguments are the number of events and, since format 5, the latest Unix time in µs. The
+/// response is empty if the peer keeps no history.
 const RPC_READ_HISTORY: &str = "history";
 pub(super) const COUNT_MAX: u64 = 10_000;
-/// Each node is asked for this many more events than can be needed, because the grant of a hold completes the event of its end.
+/// Each node reads this many extra events, because the event that ends a hold is completed from the hold's earlier grant.
 const EXTRA_EVENTS: u64 = 64;
 
-/// What the nodes have of one key.
+/// The merged events of one key, and which nodes have contributed to them.
 #[derive(Default)]
 pub(super) struct Collected {
     /// Newest first.
     pub timeline: Vec<HistoryEntry>,
-    /// Those that keep a history, without their entries.
+    /// The nodes that keep a history. Their entries have been moved to `timeline`.
     pub nodes: Vec<NodeHistory>,
     pub nodes_without_history: Vec<Arc<str>>,
     pub silent_nodes: Vec<Arc<str>>,
@@ -71,7 +71,7 @@ impl HistoryCollector {
                 None => found.nodes_without_history.push(node),
             }
         }
-        // Of the attempts on a key that is not known to be a lock, only the one whose token it has is known to have been granted.
+        // If the key is not known to be a lock, an attempt counts as a grant only if the key now has its token.
         if self.detection_table.scope_of(key) == KeyScope::Undetected {
             entries.retain(|entry| {
                 entry.elapsed_ms.is_some()
@@ -85,8 +85,8 @@ impl HistoryCollector {
         Collected { timeline: merge_timeline(entries, current), ..found }
     }
 
-    /// Asks the peers that know searches, other than those in `except`.
-    pub(super) async fn query_current_peers(
+    /// Asks the peers of format 5 or later, which can answer searches, except those in `except`.
+    pub(super) async fn query_searchable_peers(
         &self,
         timeout: Duration,
         except: &[Arc<str>],

@@ -13,7 +13,7 @@ use crate::peers::{RpcArgs, RpcRequest, encode_number, parse_number};
 /// Asks a peer for the keys of a [`Filter`]. The response has the Unix time in ms and the name of each.
 const RPC_FIND_KEYS: &str = "history_keys";
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// A node names the keys with its latest matching events, and no more than these.
+/// A node returns at most this many keys: those with its latest matching events.
 const KEYS_MAX: usize = 200;
 
 type NamesByTime = Vec<(u64, Arc<[u8]>)>;
@@ -45,7 +45,7 @@ fn find_local(collector: &HistoryCollector, filter: &Filter) -> NamesByTime {
 /// The keys of all nodes, those with the latest events first.
 pub(super) async fn find_keys(collector: &HistoryCollector, filter: &Filter) -> Vec<Arc<[u8]>> {
     let mut times = FastMap::<Arc<[u8]>, u64>::default();
-    let responses = collector.query_current_peers(TIMEOUT, &[], &filter.to_request(RPC_FIND_KEYS)).await;
+    let responses = collector.query_searchable_peers(TIMEOUT, &[], &filter.to_request(RPC_FIND_KEYS)).await;
     let remote = responses.iter().flat_map(|(_, fields)| fields.chunks_exact(2));
     let remote = remote.filter_map(|pair| Some((parse_number(&pair[0])?, pair[1][..].into())));
     for (at_ms, name) in remote.chain(find_local(collector, filter)) {

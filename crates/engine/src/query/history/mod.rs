@@ -146,7 +146,7 @@ impl HistoryQuery {
     }
 }
 
-/// Adds those of an audit log's events that the client may read, and that memory did not have.
+/// Adds the `earlier` events from an audit log to `events`, except duplicates and those on keys that the client may not read.
 async fn add_earlier_events<C: Caller>(
     ctx: &RequestContext<C>,
     events: &mut NamedEvents,

@@ -10,7 +10,8 @@ use crate::holds::LateCall;
 use crate::peers::{RpcArgs, RpcRequest, encode_number};
 use crate::stats::LockStats;
 
-/// Asks a peer whether it has seen a lease end that a call may be about. The arguments are the owner, and 1 if that is a library's token.
+/// Asks a peer whether it has seen a lease end that a late call may be about. The arguments are the owner, and 1 if the owner is a
+/// library's token.
 const RPC_HAS_LAPSED: &str = "lapsed";
 /// The grant is looked for among this many events of its key.
 const EVENTS_SEARCHED: u64 = 1000;

@@ -45,7 +45,7 @@ pub struct DedicatedBackend {
     pub is_link_lost: bool,
     /// The client may have written through other upstream links. Its next `WAIT` must also wait for those writes.
     wrote_on_other_links: bool,
-    /// The same for its next `WAITAOF`.
+    /// Like `wrote_on_other_links`, for the client's next `WAITAOF`.
     has_writes_to_sync: bool,
     /// Lockgate is between two commands of its own on this link, so the session keeps it.
     pub is_reserved: bool,
@@ -458,7 +458,7 @@ impl DedicatedBackend {
             && self.may_write_before_wait(&split_args(command), is_paused)
     }
 
-    /// The marker is replicated too.
+    /// The marker is also replicated, so it covers the earlier writes for a `WAIT` too.
     pub fn on_aof_marker_written(&mut self) {
         (self.wrote_on_other_links, self.has_writes_to_sync) = (false, false);
     }

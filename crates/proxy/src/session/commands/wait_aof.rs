@@ -1,12 +1,12 @@
-//! Makes `WAITAOF` cover the writes that its client has sent on other links. It covers only its own connection's last write, and the
-//! `PUBLISH` that precedes a `WAIT` does not enter the append-only file.
+//! Makes `WAITAOF` cover the writes that its client has sent on other links. By itself, `WAITAOF` covers only its own connection's last
+//! write. The `PUBLISH` that precedes a `WAIT` does not help, because it does not enter the append-only file.
 
 use crate::session::{Connection, DedicatedBackend, SerialError, SerialResult};
 use crate::wire::{encoded, is_error};
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::router::Router;
 
-/// The expiry removes the key if the link breaks between the two.
+/// The expiry removes the key if the link breaks before [`DELETE_MARKER`].
 const SET_MARKER: [&[u8]; 5] = [b"SET", b"lockgate:wait", b"", b"PX", b"1000"];
 const DELETE_MARKER: [&[u8]; 2] = [b"DEL", b"lockgate:wait"];
 const NOTHING_SYNCED_REPLY: &[u8] = b"*2\r\n:0\r\n:0\r\n";
@@ -18,7 +18,8 @@ pub async fn cover_earlier_writes(conn: &mut Connection, command: &[u8]) -> Seri
     conn.drain_replies().await?;
     let is_written = !is_error(&conn.call_on_dedicated(&encoded(&SET_MARKER)).await?);
     if is_written {
-        // `WAITAOF` is not sent behind a pending reply of Lockgate's own, and the session would give up its link while it waited for that.
+        // Await the reply here. `WAITAOF` is not sent while a reply to Lockgate is pending, and if the session waited for that reply later,
+        // it would give up its link.
         conn.call_on_dedicated(&encoded(&DELETE_MARKER)).await?;
         conn.dedicated_mut().into_iter().for_each(DedicatedBackend::on_aof_marker_written);
         reserve_link(conn, false);
@@ -46,7 +47,7 @@ async fn wait_as_service(conn: &Connection, command: &[u8]) -> SerialResult<Vec<
         let written = link.request(&encoded(&SET_MARKER)).await?;
         link.request(&encoded(&DELETE_MARKER)).await?;
         let reply = link.request(command).await?;
-        // As on a server that is full, nothing is known without the marker.
+        // If the marker was refused, as on a full server, the reply says nothing about the client's writes.
         Ok(if is_error(&written) && !is_error(&reply) { NOTHING_SYNCED_REPLY.to_vec() } else { reply })
     };
     let reply = tokio::select! {

@@ -152,8 +152,8 @@ impl LockClient {
         Some(sender.client.worker.lock_service().write_observer().plan(&source, sender.db(), &command))
     }
 
-    /// Waits until the masters of the locks in `observation` have recovered. Returns `false` if the command is to be forwarded as it is:
-    /// it only reads, or [may run without that](Observation::may_run_without_recovery).
+    /// Waits until the masters of the locks in `observation` have recovered. Returns `false` if the command is to be forwarded as it is: it
+    /// only reads, or [may run without a recovery](Observation::may_run_without_recovery).
     pub async fn wait_for_recovery(&mut self, conn: &Connection, observation: &mut Observation) -> SerialResult<bool> {
         let mut service = self.callers(&conn.client, &conn.auth).as_service.clone();
         // A worker identifies a cluster's master when it first uses it. On a link for locks, that query could be sent behind one of

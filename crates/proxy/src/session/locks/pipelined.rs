@@ -2,8 +2,9 @@
 //! session's current link. Its reply gets a slot in the client's output. The pipeline keeps flowing, and effects happen in the same
 //! order as on a direct connection.
 //!
-//! The pipeline stalls when order cannot be kept: behind a [blocking call](super::blocking), for a call that cannot be sent immediately, and for most calls on a
-//! key that has one in flight ([`CallsInFlight`]). It can also stall behind a script that may have to be resent ([`ScriptOrder`]).
+//! The pipeline stalls when order cannot be kept: behind a [blocking call](super::blocking), for a call that cannot be sent immediately,
+//! and for most calls on a key that already has a call in flight ([`CallsInFlight`]). It can also stall behind a script that may have to be
+//! resent ([`ScriptOrder`]).
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::Pin;

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::gating::Passage;
+use super::gating::GateDecision;
 use super::node_pipeline::NodePipeline;
 use super::queue::{Destination, PendingCommand, ReplyState, SubrequestId};
 use super::silence::UNRESPONSIVE_NODE_REASON;
@@ -135,16 +135,16 @@ impl ClusterStream {
             (None, Destination::Slot(slot)) => self.cluster.known_master_of(*slot),
             (None, Destination::DefaultNode) => self.cluster.keyless_node(),
         };
-        let passage = match (&node, &to) {
+        let decision = match (&node, &to) {
             (Some(node), Destination::Slot(slot)) => {
-                self.pass_gate(state, part_id, (*slot, node), ask_target.is_some())
+                self.apply_gate(state, part_id, (*slot, node), ask_target.is_some())
             }
-            _ => Passage::Send,
+            _ => GateDecision::Send,
         };
-        let probe = match passage {
-            Passage::Send => None,
-            Passage::SendAfter(probe) => Some(probe),
-            Passage::Held => return,
+        let probe = match decision {
+            GateDecision::Send => None,
+            GateDecision::SendAfter(probe) => Some(probe),
+            GateDecision::Held => return,
         };
         let can_skip =
             matches!(self.retry_policy.get(), RetryPolicy::Deadline(_)) || state.queue.is_reply_optional(part_id);

@@ -14,32 +14,32 @@ use crate::link::ReplyLoss;
 use crate::links::MASTER_CHANGED_MESSAGE;
 
 /// What becomes of a request that is about to be sent.
-pub(super) enum Passage {
+pub(super) enum GateDecision {
     Send,
-    /// It goes to the owner of a moving slot, directly behind this probe.
+    /// The request goes to the owner of a moving slot, directly behind this probe.
     SendAfter(MoveProbe),
-    /// A retry is scheduled, or it has failed.
+    /// The request is not sent now: a retry is scheduled, or the request has failed.
     Held,
 }
 
 impl ClusterStream {
-    pub(super) fn pass_gate(
+    pub(super) fn apply_gate(
         self: &Rc<Self>,
         state: &mut StreamState,
         part_id: SubrequestId,
         (slot, node): (Slot, &Rc<ClusterNode>),
         is_asking: bool,
-    ) -> Passage {
+    ) -> GateDecision {
         // `INFO` and the like read no key. Their slot only selects a master.
         if state.queue.is_reply_optional(part_id) {
-            return Passage::Send;
+            return GateDecision::Send;
         }
         let batch = state.queue.batch_of(part_id.command_seq);
         let gated = batch.filter(|batch| batch.epochs_left.is_some() || batch.awaits_recovery);
         let Some((gate, epochs_left)) =
             self.cluster.context.epoch_gate.as_ref().zip(gated.map(|batch| batch.epochs_left))
         else {
-            return Passage::Send;
+            return GateDecision::Send;
         };
         // A master that imports its first slot has no locks to recover.
         let is_open =
@@ -48,13 +48,15 @@ impl ClusterStream {
         let is_outdated = epochs_left.is_some_and(|count| count != gate.left_count());
         if is_open && !is_outdated {
             match self.cluster.state.slots.state_of(slot) {
-                SlotState::Moving if is_asking && self.is_known_importer(state, slot, node) => return Passage::Send,
+                SlotState::Moving if is_asking && self.is_known_importer(state, slot, node) => {
+                    return GateDecision::Send;
+                }
                 // A redirect is a change of the slot, also if no poll has shown it yet.
                 _ if is_asking || !self.cluster.is_mapped_to(slot, node) => {}
-                SlotState::Open => return Passage::Send,
+                SlotState::Open => return GateDecision::Send,
                 SlotState::Moving => {
                     let state = self.cluster.state.clone();
-                    return Passage::SendAfter(MoveProbe { state, slot, owner: node.address.clone() });
+                    return GateDecision::SendAfter(MoveProbe { state, slot, owner: node.address.clone() });
                 }
                 SlotState::Closed => {}
             }
@@ -62,7 +64,7 @@ impl ClusterStream {
         // A node that counts as down can still have a link that works.
         if let Some(why) = node.links.reachability.unavailable_reason() {
             self.on_request_lost(&mut state.queue, &mut state.retries, part_id, ReplyLoss::NotSent(why));
-            return Passage::Held;
+            return GateDecision::Held;
         }
         if !is_open {
             gate.request_opening();
@@ -70,10 +72,11 @@ impl ClusterStream {
         if is_outdated || !state.retries.add(&state.queue, part_id, RetryMode::Later, REDIRECT_TIMEOUT) {
             self.fail_subrequest(&mut state.queue, part_id, ReplyLoss::NotSent(MASTER_CHANGED_MESSAGE.into()));
         }
-        Passage::Held
+        GateDecision::Held
     }
 
-    /// Whether the link to `node` leads to the run of the server for which `slot` is open. If it leads to another, asks for a poll.
+    /// Whether the link to `node` leads to the same run of the importer for which `slot` is open. If it leads to another run, requests a
+    /// poll.
     fn is_known_importer(self: &Rc<Self>, state: &mut StreamState, slot: Slot, node: &Rc<ClusterNode>) -> bool {
         let at = self.pipeline_for_node(state, node.clone());
         let link = state.pipelines[at].ensure_link(self.dedicated_links.as_ref());

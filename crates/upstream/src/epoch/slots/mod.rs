@@ -20,7 +20,7 @@ use crate::cluster::slot::Slot;
 pub struct SlotGate {
     table: Mutex<SlotTable>,
     /// Copies from `table`, which spare lock calls the mutex while no slot is closed or moving.
-    is_irregular: AtomicBool,
+    has_closed_or_moving: AtomicBool,
     version: AtomicU64,
     changed: Signal,
 }
@@ -34,7 +34,7 @@ impl SlotGate {
         let mut table = self.table.lock();
         let outcome = change(&mut table);
         // In this order, an admission that reads the new version also finds the slots closed.
-        self.is_irregular.store(table.is_irregular(), Ordering::SeqCst);
+        self.has_closed_or_moving.store(table.has_closed_or_moving(), Ordering::SeqCst);
         let has_changed = self.version.swap(table.version().0, Ordering::SeqCst) != table.version().0;
         drop(table);
         if has_changed {
@@ -50,19 +50,19 @@ impl SlotGate {
 
     /// Whether any slot is closed or moving.
     #[inline]
-    pub fn is_irregular(&self) -> bool {
-        self.is_irregular.load(Ordering::SeqCst)
+    pub fn has_closed_or_moving(&self) -> bool {
+        self.has_closed_or_moving.load(Ordering::SeqCst)
     }
 
     #[inline]
     pub fn state_of(&self, slot: Slot) -> SlotState {
-        if self.is_irregular() { self.read(|table| table.state_of(slot.number())) } else { SlotState::Open }
+        if self.has_closed_or_moving() { self.read(|table| table.state_of(slot.number())) } else { SlotState::Open }
     }
 
     /// Like [`Self::state_of`], but usually need not find the slot of `key`.
     #[inline]
     pub fn state_for_key(&self, key: &[u8]) -> SlotState {
-        if self.is_irregular() { self.state_of(Slot::for_key(key)) } else { SlotState::Open }
+        if self.has_closed_or_moving() { self.state_of(Slot::for_key(key)) } else { SlotState::Open }
     }
 
     pub fn watch(&self) -> SignalListener<'_> {

@@ -1,6 +1,6 @@
 //! Compares each poll of the cluster with what was known, and says what has happened to each slot. No I/O.
 //!
-//! The burden of proof is on the move: it counts as healthy only if both its masters have answered in the epochs that they had before,
+//! A move counts as a possible loss unless it is shown to be healthy: both its masters have answered in the epochs that they had before,
 //! and no master has lost writes since the slot was last seen in its old place.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ pub(super) type NodeId = Arc<str>;
 #[derive(Debug)]
 pub struct Poll {
     pub map: Arc<SlotMap>,
-    /// Of each node that has answered, as read after its view of the cluster.
+    /// The identity of each node that has answered, by its ID. It is read after the node's view of the cluster.
     pub identities: BTreeMap<Box<str>, MasterIdentity>,
 }
 
@@ -27,8 +27,8 @@ pub(super) enum Change {
     /// A move has begun or ended, or the slot may have left and returned. Nothing shows a loss.
     Moved,
     /// Keys may have been lost, or left behind on a master that no longer serves them.
-    Parted,
-    /// The owner has restarted, or its replica has replaced it. `was_moving` if any master had the slot open.
+    MayHaveLostKeys,
+    /// The owner has restarted, or its replica has replaced it. `was_moving` is set if any master was migrating or importing the slot.
     FailedOver { was_moving: bool },
 }
 
@@ -38,8 +38,8 @@ struct Server {
     identity: Option<MasterIdentity>,
     config_epoch: Option<u64>,
     /// The number of the last poll that it has answered.
-    answered_in: u64,
-    /// The master that it has followed, until it has slots of its own.
+    last_answered_poll: u64,
+    /// The master that this server last followed as a replica. Cleared when the server has slots of its own.
     replica_of: Option<Box<str>>,
 }
 
@@ -49,17 +49,17 @@ pub(super) struct Placement {
     servers: BTreeMap<NodeId, Server>,
     /// A slot that no master claims keeps its last owner. Empty until the first poll.
     owners: Vec<Option<NodeId>>,
-    /// As each slot's owner has last said.
+    /// The importer of each moving slot, as last reported by the slot's owner.
     importers: BTreeMap<u16, Importer>,
     poll_count: u64,
     /// The number of the last poll that has shown a master in a new epoch.
-    failure_in: u64,
+    last_failure_poll: u64,
 }
 
 /// What one poll shows about the servers.
 struct Findings<'a> {
     poll: &'a Poll,
-    /// They answer in another epoch than before.
+    /// The nodes that have answered in another epoch than before.
     restarted: BTreeSet<&'a str>,
     /// For each master of the map, whether its configuration epoch has changed. A master raises it to take a slot.
     has_taken_slots: Vec<bool>,
@@ -78,7 +78,8 @@ impl Placement {
         !self.importers.is_empty()
     }
 
-    /// The owner has answered a call on an absent key itself, although it was moving the slot. Returns whether that is news.
+    /// Forgets the move of `slot`, whose owner has answered a call on an absent key instead of redirecting it. Returns whether a move was
+    /// known.
     pub fn end_move(&mut self, slot: u16) -> bool {
         self.importers.remove(&slot).is_some()
     }
@@ -110,8 +111,8 @@ impl Placement {
         followed == Some(old) && map.masters.iter().all(|master| *master.id != *old)
     }
 
-    /// Returns the changed slots. An owner has redirected a call in each slot of `asked` before the poll began, and those whose owners
-    /// have answered are taken out of it.
+    /// Returns the changed slots. `asked` has the slots for which an owner answered `ASK` before the poll began. A slot is removed from
+    /// `asked` if its owner has answered the poll.
     pub fn apply(&mut self, poll: &Poll, asked: &mut SlotSet) -> Vec<(u16, Change)> {
         self.poll_count += 1;
         let findings = self.examine_servers(poll);
@@ -141,7 +142,7 @@ impl Placement {
         let has_served =
             |id: &&str| !poll.identities[*id].is_replica || self.map.masters.iter().any(|master| *master.id == **id);
         if has_successor || restarted.iter().any(has_served) {
-            self.failure_in = self.poll_count;
+            self.last_failure_poll = self.poll_count;
         }
         let has_taken_slots = poll.map.masters.iter().map(|master| {
             let known = self.servers.get(&*master.id).and_then(|server| server.config_epoch);
@@ -195,20 +196,22 @@ impl Placement {
             let was_moving = was_asked || old_importer.or(importer).is_some() || map.imported_slots.contains(slot);
             return Some(Change::FailedOver { was_moving });
         }
-        let is_parted = match old_importer {
+        let may_have_left_keys = match old_importer {
             Some(before) if owner != old_owner => *before.id != *owner,
             // The move was given up, and the keys that had moved are out of reach.
             Some(before) if importer != Some(before) => true,
-            Some(before) => return restarted.contains(&*before.id).then_some(Change::Parted),
+            Some(before) => return restarted.contains(&*before.id).then_some(Change::MayHaveLostKeys),
             None if owner != old_owner || importer.is_some() => false,
             None if was_asked => true,
             None if has_taken_slots[index] => false,
             None => return None,
         };
         let mut masters = [old_owner, owner].into_iter().chain(importer.map(|importer| &*importer.id));
-        let last_seen_in = self.servers.get(old_owner).map_or(0, |server| server.answered_in);
-        let is_healthy = !is_parted && masters.all(|id| identities.contains_key(id)) && self.failure_in <= last_seen_in;
-        Some(if is_healthy { Change::Moved } else { Change::Parted })
+        let last_seen_poll = self.servers.get(old_owner).map_or(0, |server| server.last_answered_poll);
+        let is_healthy = !may_have_left_keys
+            && masters.all(|id| identities.contains_key(id))
+            && self.last_failure_poll <= last_seen_poll;
+        Some(if is_healthy { Change::Moved } else { Change::MayHaveLostKeys })
     }
 
     fn intern(&mut self, id: &str) -> NodeId {
@@ -218,11 +221,11 @@ impl Placement {
     }
 
     fn remember_servers(&mut self, Poll { map, identities }: &Poll) {
-        // An ID that `owners` still has is shared.
+        // Keep a server that `owners` still refers to, which the reference count of its ID shows.
         self.servers.retain(|id, _| map.knows_node(id) || Arc::strong_count(id) > 1);
         for (id, identity) in identities {
             let server = self.servers.entry(Arc::from(&**id)).or_default();
-            server.answered_in = self.poll_count;
+            server.last_answered_poll = self.poll_count;
             if !identity.is_replica {
                 server.identity = Some(identity.clone());
             } else if server.identity.as_ref().is_some_and(|known| known.run_id != identity.run_id) {

@@ -16,7 +16,7 @@ pub struct Version(pub(super) u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SlotState {
     Open,
-    /// It is open, and its keys are on two masters.
+    /// The slot is open, and its keys are on two masters.
     Moving,
     Closed,
 }
@@ -25,25 +25,25 @@ pub enum SlotState {
 pub struct SlotTable {
     placement: Placement,
     version: Version,
-    /// They wait for a round for slots.
+    /// The slots that wait for a round for slots.
     closed: SlotSet,
     /// Those of `closed` whose round has to redo all records.
     suspect: SlotSet,
     /// Those of `closed` that a round has failed to open, and that have not changed since.
     deferred: SlotSet,
-    /// Their owner is in a new epoch, and they wait for its round.
+    /// The slots whose owner is in a new epoch. They wait for that epoch's round.
     unrecovered: SlotSet,
-    /// They have moved, and their locks have not been read since. A counter can move before a lock, so a replica can have the counter
-    /// and lack the lock. Only a number from after the move rules that out.
+    /// The slots that have moved, and whose locks have not been read since. A counter can move before a lock, so a replica can have the
+    /// counter and lack the lock. Only a number from after the move rules that out.
     unread: SlotSet,
-    /// Those that are being read.
+    /// The slots taken from `unread` whose locks are being read.
     reading: SlotSet,
-    /// Their owner has answered `ASK` although no move was known. They wait for a poll that begins after this version.
+    /// The slots whose owner has answered `ASK` although no move was known. Each waits for a poll that begins at its version or later.
     asked: BTreeMap<u16, Version>,
     /// The slots in which a peer has announced the roster of a round.
     announced: SlotSet,
     changed_at: BTreeMap<u16, Version>,
-    /// When a round last began to redo each slot. It does not know of the writes that were under way.
+    /// The version at which a round last began to redo each slot. That round does not know of the writes that were under way.
     ended_at: BTreeMap<u16, Version>,
 }
 
@@ -67,7 +67,7 @@ impl SlotTable {
         }
     }
 
-    pub(super) fn is_irregular(&self) -> bool {
+    pub(super) fn has_closed_or_moving(&self) -> bool {
         self.has_closed() || self.placement.has_moves()
     }
 
@@ -96,7 +96,7 @@ impl SlotTable {
         self.placement.identity_of(id)
     }
 
-    /// Those whose changes have been applied.
+    /// The masters' config epochs, as of the last poll that has been applied.
     pub fn config_epochs(&self) -> Vec<u64> {
         self.placement.config_epochs().collect()
     }
@@ -116,8 +116,8 @@ impl SlotTable {
         self.placement.lacks_answer(poll)
     }
 
-    /// Applies a poll that began at version `begun_at`. A node that is not `in_use` has no records, and needs no round for a move that
-    /// has ended well.
+    /// Applies a poll that began at version `begun_at`. Without `is_in_use` this node has no records, and needs no round for a healthy move
+    /// that has ended.
     pub fn apply_poll(&mut self, poll: &Poll, begun_at: Version, is_in_use: bool) {
         let due: SlotSet = self.asked.iter().filter(|(_, at)| **at <= begun_at).map(|(slot, _)| *slot).collect();
         let mut unanswered = due.clone();
@@ -146,14 +146,14 @@ impl SlotTable {
                     self.unrecovered.insert(slot);
                     self.changed_at.insert(slot, self.version);
                 }
-                // A slot that leaves a master before its recovery takes the loss with it.
+                // A slot that leaves a master before the master's recovery may lack writes on its new owner too.
                 Change::Moved if self.unrecovered.remove(slot) => self.close(slot, true),
                 Change::Moved if !is_in_use && self.importer(slot).is_none() && !self.suspect.contains(slot) => {
                     self.closed.remove(slot);
                     self.unread.insert(slot);
                 }
                 Change::Moved => self.close(slot, false),
-                Change::Parted => {
+                Change::MayHaveLostKeys => {
                     self.unrecovered.remove(slot);
                     self.close(slot, true);
                 }
@@ -187,7 +187,7 @@ impl SlotTable {
         is_news
     }
 
-    /// Handles a server that has found an absent key in `slot`, where it was to answer `ASK`. Its move was given up.
+    /// Handles a server that has reported a key in `slot` as absent instead of answering `ASK`, which shows that the move was given up.
     pub fn record_missing_ask(&mut self, slot: u16, sender: &Address) {
         if self.is_owner(slot, sender) && self.placement.end_move(slot) {
             self.advance();
@@ -252,13 +252,13 @@ impl SlotTable {
         let is_due = |slot: u16| !self.deferred.contains(slot) && !self.unrecovered.contains(slot);
         let due = self.closed.filter(|slot| is_due(slot) && self.is_owner(slot, address));
         let class_of = |slot: u16| (self.suspect.contains(slot), self.importer(slot));
-        // A check is quick, and its slots are those that clients expect to be served.
+        // Rounds that only check go first: they are quick, and clients expect the slots of a healthy move to be served.
         let first = due.iter().min_by_key(|slot| (class_of(*slot).0, class_of(*slot).1.is_some()))?;
         let slots = due.filter(|slot| class_of(slot) == class_of(first));
         Some(SlotScope { masters: self.masters_of(first)?, redoes_all: self.suspect.contains(first), slots })
     }
 
-    /// What this node has against opening the slots of `scope` after their round.
+    /// This node's objections to opening the slots of `scope` after their round.
     pub fn objections_to(&self, scope: &SlotScope) -> Objections {
         let (owner, importer) = scope.masters.split_once('>').unwrap_or_default();
         let is_in_place = |slot: u16| {
@@ -306,7 +306,7 @@ impl SlotTable {
         self.unread.insert(slot);
     }
 
-    /// The slots whose locks have to be read again, and can be.
+    /// Returns the slots whose locks have to be read again and that are not closed, and marks them as being read.
     pub fn begin_reading(&mut self) -> SlotSet {
         self.finish_reading(&self.reading.clone());
         self.reading = self.unread.filter(|slot| self.state_of(slot) != SlotState::Closed);

@@ -74,7 +74,7 @@ fn redo_of(slots: &str) -> Option<(String, bool)> {
 
 #[test]
 fn each_step_of_a_healthy_move_closes_only_its_slot_for_a_check() {
-    assert!(!after(&[&STABLE, &STABLE]).is_irregular());
+    assert!(!after(&[&STABLE, &STABLE]).has_closed_or_moving());
     assert_eq!(next_round(&after(&[&STABLE, &MOVING]), "a"), check_of("5"));
     assert_eq!(after(&[&STABLE, &MOVING, &MOVING]).state_of(5), SlotState::Moving);
     assert_eq!(next_round(&after(&[&STABLE, &MOVING, &MOVED]), "b"), check_of("5"));

@@ -59,9 +59,9 @@ pub(super) struct SentinelSet {
     failover_suspected_at: Cell<Option<Instant>>,
     pub fast_polling_started: Notify,
     majority: RefCell<SentinelMajority>,
-    /// When a Sentinel first named a master. Until a majority has answered, its silence counts from then.
+    /// When a Sentinel first named a master. If a majority has never answered, it counts as silent since this time.
     first_report_at: Cell<Option<MonotonicTime>>,
-    /// Set while no majority answers. Its master then counts instead of that of `accepted_report`.
+    /// Set while no majority answers. The search's master then overrides the master in `accepted_report`.
     search: RefCell<Option<ServerSearch>>,
     confirmation: Arc<MasterConfirmation>,
 }
@@ -136,7 +136,7 @@ impl SentinelSet {
         self.reported_layout()?.majority_at.or(self.first_report_at.get())
     }
 
-    /// Goes by the Redis servers' answers from now on.
+    /// Starts choosing the master from the Redis servers' answers.
     pub(super) fn begin_search(&self) {
         if let (Some(accepted), search @ None) = (&*self.accepted_report.borrow(), &mut *self.search.borrow_mut()) {
             tracing::info!(name = %self.url_config.name, "no majority of the Sentinels answers; asking the Redis servers for the master");
@@ -144,7 +144,7 @@ impl SentinelSet {
         }
     }
 
-    /// Goes by the Sentinels' answers again.
+    /// Returns to choosing the master from the Sentinels' answers.
     pub(super) fn end_search(&self) {
         if self.search.take().is_some() {
             tracing::info!(name = %self.url_config.name, "a majority of the Sentinels answers again");

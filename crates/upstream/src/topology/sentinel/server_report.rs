@@ -1,4 +1,4 @@
-//! Parses what a Redis server tells of the Sentinels' work: its replication state, and their hello messages. No I/O.
+//! Parses what a Redis server shows of a failover: its replication state, and the Sentinels' hello messages. No I/O.
 
 use super::vote::MasterVote;
 use crate::replica_list::ReplicaList;

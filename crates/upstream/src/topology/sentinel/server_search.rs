@@ -1,8 +1,8 @@
 //! Finds the master from the answers of the Redis servers, while no majority of the Sentinels answers. No I/O.
 //!
-//! A wrong choice gives no lock to two, because a node with peers acknowledges leases only when every promotable replica follows its
-//! master, and the former master counts as one. It would still send clients' writes to a server that the Sentinels will demote. So a
-//! server that calls itself a master is followed only with a second sign.
+//! A wrong choice cannot give a lock two holders: a node with peers acknowledges leases only when every promotable replica follows its
+//! master, and the former master counts as such a replica. But a wrong choice would send clients' writes to a server that the Sentinels
+//! will demote. So a server is not followed merely because it calls itself a master.
 
 use super::report::SentinelReport;
 use super::server_report::ServerReport;
@@ -17,13 +17,14 @@ const SERVERS_MAX: usize = 32;
 struct Server {
     address: Address,
     report: ServerReport,
-    /// The Sentinels' report has it, so they have said whether it can be promoted.
+    /// The Sentinels' report lists this server, so they have said whether it can be promoted.
     is_known_to_sentinels: bool,
     /// A master has listed it as online. This stays set, because a partition would remove it from that list.
     was_online: bool,
-    /// What it said when it last answered as a replica.
+    /// Whether it was promotable when it last answered as a replica.
     is_promotable: Option<bool>,
-    /// The search has left it, and it has not been a replica since. It may still call itself a master, and still have replicas.
+    /// The search has switched from this server to another master, and this server has not been a replica since. It may still call itself a
+    /// master, and still have replicas.
     is_former_master: bool,
 }
 
@@ -39,7 +40,7 @@ pub struct ServerSearch {
 }
 
 impl ServerSearch {
-    /// Starts from the Sentinels' latest word.
+    /// Starts from the Sentinels' latest report.
     pub fn new(report: &SentinelReport) -> ServerSearch {
         let MasterVote { master, epoch } = report.vote.clone();
         let mut search = ServerSearch { servers: Vec::new(), master, epoch, hello: None };
@@ -144,7 +145,7 @@ impl ServerSearch {
         promoted.all(|other| other.report.master_id() == first.report.master_id()).then_some(&first.address)
     }
 
-    /// A replica may know its master under another address, and then has its replication ID.
+    /// Whether any replica follows `candidate`. A replica may know its master under another address, so the replication ID is compared too.
     fn has_follower(&self, candidate: &Server) -> bool {
         self.servers.iter().any(|server| {
             matches!(&server.report, ServerReport::Replica { master, replication_id, .. }
@@ -192,8 +193,8 @@ impl ServerSearch {
 }
 
 impl Server {
-    /// Whether the servers' answers show that it could be promoted. One that the Sentinels have reported as down must also have
-    /// answered, because an outage of the Sentinels would otherwise stop a node that has never been able to reach it.
+    /// Whether the servers' answers show that this server could be promoted. If the Sentinels have reported it as down, it must also have
+    /// answered itself. Otherwise an outage of the Sentinels would stop a node that has never been able to reach this server.
     fn may_be_promoted(&self) -> bool {
         self.is_former_master || (self.was_online && self.is_promotable.unwrap_or(!self.is_known_to_sentinels))
     }
