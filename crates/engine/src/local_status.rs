@@ -41,7 +41,7 @@ impl LocalStatus {
         NodeStatus {
             awaited_keys: self.wait_queues.awaited_keys.current(),
             waiters: self.wait_queues.total_waiters(),
-            renewed_locks: self.keepalives.count() as u64,
+            renewed_locks: self.keepalives.lock_count() as u64,
             fence_offset_us: self.store.fences().failover_offset_us(),
             max_fence: self.store.fences().max_seen_fence(),
             keeps_leases: self.store.leases().is_in_use(),

@@ -49,6 +49,8 @@ struct PendingLeaseRequests(Vec<PendingLeaseRequest>);
 #[derive(Debug, Default)]
 pub struct LockLossDeadline {
     confirmed_until: MonotonicTime,
+    /// The latest time at which a request was sent whose lease is confirmed.
+    confirmed_from: MonotonicTime,
     /// When the latest lease was acknowledged.
     acknowledged_at: MonotonicTime,
     /// The deadline of the last lease that the replicas are known to have.
@@ -80,10 +82,19 @@ impl LockLossDeadline {
         if Some(self.acknowledged_at) <= replicated_at { self.confirmed_until } else { self.replicated_until }
     }
 
-    /// Sets the deadline after a grant has replaced the lease.
-    pub fn reset(&mut self, deadline: MonotonicTime) {
+    /// Sets the deadline after a grant has replaced the lease. The grant's reply can be so late that renewals were confirmed meanwhile. It
+    /// has then either run before them, or its lease has begun after they were sent.
+    pub fn reset(&mut self, sent_at: MonotonicTime, deadline: MonotonicTime) {
+        let if_run_last = MonotonicTime(deadline.0.saturating_add(self.confirmed_from.micros_since(sent_at)));
+        let deadline = deadline.max(if_run_last.min(self.confirmed_until));
         self.shorten(deadline);
         self.confirmed_until = deadline;
+        self.confirmed_from = self.confirmed_from.max(sent_at);
+    }
+
+    /// Forgets the lease of a hold that has ended.
+    pub fn forget_lease(&mut self) {
+        self.shorten(MonotonicTime::default());
     }
 
     /// Marks the lock as lost. Requests still in flight cannot revive it.
@@ -121,6 +132,7 @@ impl LockLossDeadline {
             return;
         }
         self.confirmed_until = self.confirmed_until.max(request.deadline_on_success);
+        self.confirmed_from = self.confirmed_from.max(request.sent_at);
         // Another pending request matters only if it runs after the one just applied, so its lease can be assumed to start later.
         for (from, span_us) in self.pending_requests_mut().filter_map(|other| other.shortened_lease.as_mut()) {
             let latest = MonotonicTime(request.deadline_on_success.0.saturating_sub(*span_us));
@@ -154,7 +166,7 @@ mod tests {
     /// Granted at time 0 for 10 s.
     fn granted() -> LockLossDeadline {
         let mut deadline = LockLossDeadline::default();
-        deadline.reset(safe_lease_deadline(at(0), 10_000));
+        deadline.reset(at(0), safe_lease_deadline(at(0), 10_000));
         deadline
     }
 
@@ -218,6 +230,17 @@ mod tests {
         deadline.begin_acknowledgement(at(5001), Some(at(4500)));
         deadline.finish_lease_request(1, Applied);
         assert_eq!([5000, 5500].map(|ms| deadline.get_replicated(Some(at(ms)))), [at(9000), at(14_000)]);
+    }
+
+    #[test]
+    fn a_late_reply_to_a_repeat_does_not_undo_later_renewals() {
+        for (lease_ms, expected_ms) in [(10_000, 17_000), (1000, 8900), (30_000, 28_000)] {
+            let mut deadline = granted();
+            send(&mut deadline, 1, 8000, 10_000, false);
+            deadline.finish_lease_request(1, Applied);
+            deadline.reset(at(1000), safe_lease_deadline(at(1000), lease_ms));
+            assert_eq!(deadline.get(), at(expected_ms), "{lease_ms}");
+        }
     }
 
     #[test]

@@ -140,8 +140,15 @@ impl KeepaliveRegistry {
         bytes <= self.bytes_max.load(Ordering::Relaxed) || self.is_renewed(key, owner)
     }
 
-    /// Registers a renewed lock. `signal` wakes the timer of the connection that renews it.
-    pub fn register(&self, key: &LockKey, owner: &[u8], signal: &Arc<RenewalSignal>, deadline: MonotonicTime) {
+    /// Registers a renewed lock, whose lease was requested at `sent_at`. `signal` wakes the timer of the connection that renews it.
+    pub fn register(
+        &self,
+        key: &LockKey,
+        owner: &[u8],
+        signal: &Arc<RenewalSignal>,
+        sent_at: MonotonicTime,
+        lease_ms: u64,
+    ) {
         self.count.fetch_add(1, Ordering::SeqCst);
         self.used_bytes.fetch_add(renewed_lock_bytes(key, owner), Ordering::Relaxed);
         let mut lock = self.locks.entry(self.entry_hash(key, owner)).or_default();
@@ -150,10 +157,10 @@ impl KeepaliveRegistry {
         }
         if std::mem::take(&mut lock.was_released) {
             // What the replicas have of the previous hold does not protect this one.
-            lock.deadline.reset(MonotonicTime::default());
+            lock.deadline.forget_lease();
         }
         self.begin_acknowledgement(key, &mut lock.deadline);
-        lock.change_deadline(key, |known| known.reset(deadline));
+        lock.change_deadline(key, |known| known.reset(sent_at, safe_lease_deadline(sent_at, lease_ms)));
         let older = lock.timer_signals.last().filter(|older| !Arc::ptr_eq(older, signal)).cloned();
         lock.timer_signals = lock.timer_signals.iter().chain([signal]).cloned().collect();
         // Alert the connection that renewed the lock so far: the lock has a new value, and perhaps a shorter lease.
@@ -269,6 +276,12 @@ impl KeepaliveRegistry {
         self.locks.get(&self.entry_hash(key, owner)).is_none_or(|lock| lock.was_released)
     }
 
+    /// A lock that several connections renew counts once.
+    pub fn lock_count(&self) -> usize {
+        self.locks.len()
+    }
+
+    /// A lock counts once for each connection that renews it.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::SeqCst)
     }
@@ -293,14 +306,15 @@ mod tests {
         let all = KeepaliveRegistry::default();
         let key = LockKey::new(0, b"k");
         let signal = Arc::default();
-        all.register(&key, b"ann", &signal, MonotonicTime(1));
-        all.register(&key, b"ann", &signal, MonotonicTime(1));
+        all.register(&key, b"ann", &signal, MonotonicTime(1), 1000);
+        all.register(&key, b"ann", &signal, MonotonicTime(1), 1000);
+        assert_eq!(all.lock_count(), 1);
         all.mark_released(&key, b"bob");
         assert!(!all.was_released(&key, b"ann"));
         all.mark_released(&key, b"ann");
         all.unregister(&key, b"ann", &signal);
         assert!(all.was_released(&key, b"ann"));
-        all.register(&key, b"ann", &signal, MonotonicTime(1));
+        all.register(&key, b"ann", &signal, MonotonicTime(1), 1000);
         assert!(!all.was_released(&key, b"ann"), "a new grant is a new hold");
         all.unregister(&key, b"ann", &signal);
         all.unregister(&key, b"ann", &signal);
@@ -313,7 +327,7 @@ mod tests {
         let key = LockKey::new(0, b"k");
         let signal = Arc::<RenewalSignal>::default();
         all.request_recheck(&key, b"ann");
-        all.register(&key, b"ann", &signal, MonotonicTime(1));
+        all.register(&key, b"ann", &signal, MonotonicTime(1), 1000);
         all.request_recheck(&key, b"bob");
         assert_eq!(signal.take_rechecks(), []);
         all.request_recheck(&key, b"ann");
@@ -328,7 +342,7 @@ mod tests {
         let signal = Arc::default();
         for name in ["a", "b"] {
             assert!(all.has_room(&key(name), b"ann"));
-            all.register(&key(name), b"ann", &signal, MonotonicTime(1));
+            all.register(&key(name), b"ann", &signal, MonotonicTime(1), 1000);
         }
         assert!(!all.has_room(&key("c"), b"ann"));
         assert!(all.has_room(&key("a"), b"ann"), "it is renewed already");

@@ -17,7 +17,7 @@ use super::Renewals;
 use super::connection::{ConnectionRenewals, LostLock};
 use super::renewed::RenewedLock;
 use super::renewer::UpstreamRenewer;
-use crate::keepalives::{KeepaliveRegistry, renewal_interval_ms, safe_lease_deadline};
+use crate::keepalives::{KeepaliveRegistry, renewal_interval_ms};
 use crate::value::parse_fence;
 
 /// The locks renewed for one connection. The session gives a clone to each command. Dropping the last clone stops the renewals and releases
@@ -145,7 +145,8 @@ impl KeepaliveLocks {
             &key,
             owner.as_bytes(),
             self.0.timer_signal(),
-            safe_lease_deadline(earliest_lease_start, first_lease_ms),
+            earliest_lease_start,
+            first_lease_ms,
         );
         let (before, is_earliest) = self.0.locks.borrow_mut().insert(&key, lock);
         if let Some(before) = before {

@@ -117,6 +117,13 @@ class Recovery:
             self._take_as_rival(f"permits:{driver.library}", "LIMIT", 2)
         return self._hold("permits", limit=2, ttl=CAPPED_LEASE_S)
 
+    def _await_renewals(self, holders: list[Block]) -> None:
+        try:
+            eventually("the node renews the locks", lambda: self.node.call("LOCK.STATS")["bound_locks"] == len(holders))
+        except Failure as failure:
+            count = self.node.call("LOCK.STATS")["bound_locks"]
+            raise Failure(f"{count} of {len(holders)} locks are renewed; held: {self.node.call('LOCK.LIST', 0)}") from failure
+
     def a_kill_of_the_node_costs_only_ephemeral_locks_and_short_leases(self) -> None:
         holders, readers, released = self._hold("kept"), self._hold("kept:shared", shared=True), self._hold("released")
         ephemeral = self._hold("ephemeral", ephemeral=True)
@@ -134,7 +141,7 @@ class Recovery:
             self.node.await_free(block.key)
         for waiter in waiters:
             self.node.await_waiters(waiter.key, 1)
-        eventually("the node renews the locks", lambda: self.node.call("LOCK.STATS")["bound_locks"] == len(holders + readers))
+        self._await_renewals(holders + readers)
         for holder in holders:
             expect_equal(f"the fence of {holder.key}", self.node.call("LOCK.INFO", holder.key)["fence"], holder.fence)
         end_all(holders + readers)
