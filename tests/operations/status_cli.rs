@@ -224,6 +224,11 @@ fn status_commands_show_only_the_patterns_that_the_user_may_read() {
             let shown = read(&mut admin, &["LOCK.STATS", "LOCK.FREEZES"]);
             names.iter().all(|name| shown.contains(name)).then_some(())
         });
+        fixture.direct_client().run("CLIENT PAUSE 1000");
+        assert!(
+            !read(&mut service, &["LOCK.STATS"]).contains("theirs"),
+            "a user's first call, while Redis does not answer"
+        );
         let others = ["LOCK.HEALTH", "LOCK.NODES", "INFO everything", "LOCK.LIST 0", "SCAN 0 COUNT 100", "RANDOMKEY"];
         eventually("the role sees its own names, and never others", || {
             let shown = read(&mut service, &["LOCK.STATS", "LOCK.FREEZES"]) + &read(&mut service, &others);

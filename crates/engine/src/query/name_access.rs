@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use futures_util::future::{join_all, try_join_all};
-use lockgate_core::domain::FastSet;
+use lockgate_acl::DEFAULT_USER;
+use lockgate_core::domain::{FastMap, FastSet};
 use lockgate_resp::commands::lock_permissions::ANY_KEY;
 use lockgate_store::StoreError;
 use lockgate_store::plain::call;
@@ -40,13 +41,13 @@ impl VisibleNames {
 
 pub struct NameAccess {
     clock: Clock,
-    /// The users that could not read all keys when the upstream last answered. They see no patterns while the upstream does not answer.
-    restricted_users: Mutex<FastSet<Arc<[u8]>>>,
+    /// Whether each user could read all keys when the upstream last answered. That counts while the upstream does not answer.
+    last_answers: Mutex<FastMap<Arc<[u8]>, bool>>,
 }
 
 impl NameAccess {
     pub fn new(clock: Clock) -> Self {
-        NameAccess { clock, restricted_users: Mutex::default() }
+        NameAccess { clock, last_answers: Mutex::default() }
     }
 
     /// Which of `patterns` the caller may see. `patterns` is called only if the caller may not read all keys.
@@ -76,13 +77,10 @@ impl NameAccess {
             return ctx.authorizer.can_read_key(ANY_KEY.as_bytes(), ctx.db);
         }
         let answer = self.probe(ctx, ANY_KEY.as_bytes()).await;
-        let mut restricted_users = self.restricted_users.lock();
-        match answer {
-            Some(true) => _ = restricted_users.remove(&ctx.user),
-            Some(false) => _ = restricted_users.insert(ctx.user.clone()),
-            None => {}
-        }
-        !restricted_users.contains(&ctx.user)
+        let mut last_answers = self.last_answers.lock();
+        last_answers.extend(answer.map(|answer| (ctx.user.clone(), answer)));
+        // Nearly every named user is restricted, and the default user hardly ever.
+        last_answers.get(&ctx.user).copied().unwrap_or(*ctx.user == *DEFAULT_USER)
     }
 
     /// Whether the upstream lets the caller read `key`. `None` if it does not say.
