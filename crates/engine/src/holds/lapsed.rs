@@ -40,7 +40,13 @@ impl LapsedHolds {
     }
 
     pub fn take(&self, key_hash: u64, hold: Option<HoldId>) -> bool {
-        self.0.lock().0.remove(&to_entry(key_hash, hold))
+        let (entries, order) = &mut *self.0.lock();
+        let entry = to_entry(key_hash, hold);
+        let was_present = entries.remove(&entry);
+        if was_present {
+            order.retain(|other| *other != entry);
+        }
+        was_present
     }
 }
 

@@ -164,7 +164,8 @@ impl LockClient {
             pipelined.async_calls.get_or_init(|| client.start_async_calls().clone());
         }
         let key_hash = key.cached_hash();
-        if !pipelined.check_capacity(key_hash, set_nx.is_some()) || !pipelined.check_turn(wait_mode) {
+        let is_set_nx = set_nx.is_some();
+        if !pipelined.check_capacity(key_hash, is_set_nx) || !pipelined.check_turn(wait_mode) {
             return PipelineOutcome::Blocked;
         }
         let Some(link) = links.pick_lock_link(&client.output) else { return PipelineOutcome::RunSerially(None) };
@@ -194,9 +195,7 @@ impl LockClient {
                 return PipelineOutcome::Blocked;
             }
         };
-        if let Some(found) = set_nx {
-            RuleCounts::increment(&found.rule.counts.intercepted_set_nx);
-        }
+        set_nx.inspect(|found| RuleCounts::increment(&found.rule.counts.intercepted_set_nx));
         if let WaitMode::Blocking { .. } = wait_mode {
             let mut blocking = pipelined.blocking.borrow_mut();
             blocking.on_call(command);
@@ -207,13 +206,8 @@ impl LockClient {
         client.info().count_commands(ExecutionPath::Serial, 1);
         let is_followed = pipelined.expects_later_command(slot);
         let is_closed = open.batch.is_closed();
-        open.reply_targets.push(pipelined.begin_call(
-            callers,
-            (key_hash, slot),
-            set_nx.is_some(),
-            wait_mode,
-            &open.pipeline_position,
-        ));
+        let target = pipelined.begin_call(callers, (key_hash, slot), is_set_nx, wait_mode, &open.pipeline_position);
+        open.reply_targets.push(target);
         open.defer_or_send(link, pipelined, is_followed);
         if is_closed {
             // A call without a script has been answered by now, or continues as a future that needs the session's waker.
