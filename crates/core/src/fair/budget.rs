@@ -8,7 +8,7 @@ pub const BUDGET_MAX_US: u64 = 1_000_000;
 const LENIENT_PERCENT_MIN: u64 = 8;
 const LENIENT_PERCENT_MAX: u64 = 70;
 /// The share rises linearly from its minimum to its maximum as the poller's wait grows from the first of these times to the second.
-const LENIENT_WAIT_MS: (u64, u64) = (1500, 4000);
+const LENIENT_WAIT_MS: (u64, u64) = (1250, 3700);
 
 /// How much a lock may spend on keeping its order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
