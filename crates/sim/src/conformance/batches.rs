@@ -14,6 +14,7 @@ use super::server::{Server, poll_ready};
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
 use lockgate_core::locks::{RankInput, ValueSpec};
 use lockgate_core::reclaim::{KeyState, Origin, Record, RecordRules};
+use lockgate_core::value::is_claim;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::decode;
 use lockgate_store::reply::Reply;
@@ -80,7 +81,7 @@ impl DirectLink {
 fn record_lease(leases: &LeaseRegistry, key: &LockKey, value: &str) {
     let state = KeyState::Present { content: Ok(value.as_bytes()), left_ms: Some(HOUR_MS) };
     leases.ledger(key).record(key, Record { number: 1, position: 0, state, origin: Origin::Take }, leases.now());
-    assert!(leases.ledger(key).has_lease(key));
+    assert_eq!(leases.ledger(key).has_lease(key), !is_claim(value.as_bytes()), "{value:?}");
 }
 
 /// Fills the server with random data, and returns the fence that all new fences must exceed.
