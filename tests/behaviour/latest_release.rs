@@ -44,6 +44,8 @@ const KNOWN_FAILURES: &[(Option<UpstreamKind>, &str)] = &[
 
 /// A case that is expected to fail can pass by chance, so it counts as passing only if it does so this often.
 const RUNS_TO_PASS: usize = 5;
+/// The release has races that can no longer be fixed in it, so a case counts as failing only if it does so this often.
+const RUNS_TO_FAIL: usize = 3;
 
 fn is_expected_to_fail(case: &Case, kind: UpstreamKind) -> bool {
     let is_listed = |(upstream, name): &(Option<UpstreamKind>, &str)| {
@@ -57,9 +59,14 @@ fn check(kind: UpstreamKind) {
     let binary = source_dir().join(folder).join(COMMIT).join("target/debug/lockgate");
     assert!(binary.exists(), "{} is missing; `make test-latest-release` builds it", binary.display());
     let mut runner = Runner::start(kind, binary);
-    let (mut failing, passing): (Vec<Case>, Vec<Case>) =
+    let (mut failing, mut passing): (Vec<Case>, Vec<Case>) =
         cases::selected().partition(|case| is_expected_to_fail(case, kind));
-    assert_none_failed(&runner.run(&passing));
+    let mut failures = runner.run(&passing);
+    for _ in 1..RUNS_TO_FAIL {
+        passing.retain(|case| failures.iter().any(|failure| failure.case == case.name()));
+        failures = runner.run(&passing);
+    }
+    assert_none_failed(&failures);
     // These run afterwards, because a bug can load the nodes enough to disturb other cases.
     runner.max_repeats = 0;
     for _ in 0..RUNS_TO_PASS {

@@ -119,7 +119,8 @@ impl Message {
 fn capture(release: &Release, build: &Build) -> Vec<Vec<u8>> {
     let server = RedisServer::start();
     let mut listener = server.wire();
-    listener.run("PSUBSCRIBE lockgate:node*");
+    // This leaves out `lockgate:node:`, the channel of short heartbeats.
+    listener.run("PSUBSCRIBE lockgate:node*[^:]");
     cooperate(release, &server.url(), build, build);
     listener.ask_line("PING");
     let payload =

@@ -77,6 +77,16 @@ fn start_node(address: SocketAddr, upstream: &str, config: &str) -> Lockgate {
     Lockgate::serve_at(&address.to_string(), &["--upstream", upstream], Some(config))
 }
 
+/// Starts a node on a port that stays free while the node is down.
+fn start_restartable_node(upstream: &str, config: &str) -> Lockgate {
+    start_node(SocketAddr::from(([127, 0, 0, 1], free_port())), upstream, config)
+}
+
+fn restartable_fixture() -> Fixture {
+    let server = RedisServer::start();
+    Fixture { lockgate: start_restartable_node(&server.url(), ""), server }
+}
+
 fn stop(node: &mut Lockgate) {
     node.terminate();
     assert!(node.exit().success());
@@ -112,11 +122,13 @@ fn await_probe(node: &Lockgate) {
 
 #[test]
 fn nodes_are_restarted_in_turn_without_a_balancer() {
-    let mut fixture = MultiNodeFixture::start(2);
-    let job = Job::start(&url(fixture.nodes[0].addr()), &[]);
-    let rival = Rival::start(&format!("{},{}", fixture.nodes[0].addr(), fixture.nodes[1].addr()), &job);
-    rival.await_waiting_on(&fixture.nodes);
-    restart_in_turn(&mut fixture.nodes, &fixture.server.url(), "", &job, &rival);
+    let server = RedisServer::start();
+    let mut nodes = [(); 2].map(|()| start_restartable_node(&server.url(), ""));
+    nodes.iter().for_each(|node| _ = node.await_log("discovered another node"));
+    let job = Job::start(&url(nodes[0].addr()), &[]);
+    let rival = Rival::start(&format!("{},{}", nodes[0].addr(), nodes[1].addr()), &job);
+    rival.await_waiting_on(&nodes);
+    restart_in_turn(&mut nodes, &server.url(), "", &job, &rival);
     job.finish();
     rival.finish();
 }
@@ -131,7 +143,7 @@ fn nodes_are_restarted_in_turn_behind_a_balancer_after_a_failover() {
     let users = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(users.path(), "user default on nopass +@all ~* &*\nuser ci on >pw +lock.acquire ~*\n").unwrap();
     let (upstream, config) = (url(master_name.addr()), format!("[acl]\nfile = {:?}", users.path()));
-    let mut nodes = [(); 2].map(|()| Lockgate::serve(&["--upstream", &upstream], Some(&config)));
+    let mut nodes = [(); 2].map(|()| start_restartable_node(&upstream, &config));
     let balancer = Relay::start(nodes.iter().map(Lockgate::addr).collect());
     let job = Job::start(&format!("redis://ci:pw@{}", balancer.addr()), &["--ttl", "2m"]);
     eventually("the lock is replicated", || (replica.wire().run("EXISTS deploy") == Reply::Int(1)).then_some(()));
@@ -151,7 +163,7 @@ fn nodes_are_restarted_in_turn_behind_a_balancer_after_a_failover() {
 
 #[test]
 fn a_lone_node_may_be_down_for_seconds() {
-    let mut fixture = Fixture::new();
+    let mut fixture = restartable_fixture();
     let job = Job::start(&url(fixture.lockgate.addr()), &[]);
     stop(&mut fixture.lockgate);
     eventually("the lease runs down", || (fixture.direct_client().run("PTTL deploy").int() < 27_000).then_some(()));
@@ -243,7 +255,7 @@ fn the_job_leaves_a_node_that_is_cut_off_from_the_upstream() {
 
 #[test]
 fn the_job_stops_if_the_lock_had_another_holder_while_no_node_answered() {
-    let mut fixture = Fixture::new();
+    let mut fixture = restartable_fixture();
     let job = Job::start(&url(fixture.lockgate.addr()), &[]);
     fixture.lockgate.kill();
     let other = Lockgate::for_server(&fixture.server);
@@ -259,7 +271,7 @@ fn the_job_stops_if_the_lock_had_another_holder_while_no_node_answered() {
 
 #[test]
 fn a_peer_address_that_leads_to_another_deployment_is_not_trusted() {
-    let (mut fixture, foreign) = (Fixture::new(), Fixture::new());
+    let (mut fixture, foreign) = (restartable_fixture(), Fixture::new());
     let config = format!("[nodes]\nannounce = \"{}\"", foreign.lockgate.addr());
     let _peer = Lockgate::for_server_with(&fixture.server, &config);
     fixture.lockgate.await_log("discovered another node");
