@@ -13,10 +13,12 @@ THREADS_APART_S = 0.05
 READERS = 3
 # A retry is awaited for half as long again as the longest sleep so far.
 LONG_SLEEP_SHARE = 2 / 3
+# A shorter hold is not served strictly in order, however briefly its clients sleep.
+STRICT_HOLD_MIN_S = 0.05
 
 
 def _longer_than_a_sleep_s(trial):
-    return SHORT_HOLD_S + (1.2 * trial.library.sleep_ms / 1000 if trial.is_queued else 0)
+    return SHORT_HOLD_S + (max(1.2 * trial.library.sleep_ms / 1000, STRICT_HOLD_MIN_S) if trial.is_queued else 0)
 
 
 async def _until_slept_long(trial, tap):
