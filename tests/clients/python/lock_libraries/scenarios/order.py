@@ -13,7 +13,7 @@ THREADS_APART_S = 0.05
 READERS = 3
 # A retry is awaited for half as long again as the longest sleep so far.
 LONG_SLEEP_SHARE = 2 / 3
-# A shorter hold is not served strictly in order, however briefly its clients sleep.
+# Strict order needs a hold of 30 ms, or of this length while few sleeps are known, however briefly the clients sleep.
 STRICT_HOLD_MIN_S = 0.05
 
 
