@@ -1,7 +1,9 @@
 //! Locks in a slot that is being moved, and failures of the two masters that have its keys.
 
+use std::time::Duration;
+
 use lockgate_testkit::clusters::MoveKind;
-use lockgate_testkit::{RedisServer, Reply, eventually};
+use lockgate_testkit::{RedisServer, Reply, Wire, eventually, poll_until};
 
 use super::client::{Client, FAILOVER_TIMEOUT, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
 use super::deployment::{Deployment, LONG_GRACE};
@@ -243,8 +245,15 @@ fn locks_survive_an_empty_restart_of_a_master_that_gives_away_its_last_slot() {
     let mut rival = deployment.nodes[0].wire();
     rival.ask_line(&format!("SET {} rival NX PX {LONG_MS}", locks.library));
     deployment.resume(1);
-    assert_ne!(rival.reply(), Reply::Simple("OK".into()), "the library's lock is granted twice");
+    // If the round outlasts the hold time, the connection is closed instead.
+    assert!(
+        !rival.try_frame(FAILOVER_TIMEOUT).is_ok_and(|reply| reply == b"+OK\r\n"),
+        "the library's lock is granted twice"
+    );
     locks.assert_held(&deployment);
+    for node in &deployment.nodes {
+        assert!(!node.output().contains("permissions.md"), "the log blames permissions");
+    }
 }
 
 #[test]
@@ -329,28 +338,48 @@ fn the_recovery_of_a_slot_keeps_the_extensions_of_a_node_that_has_crashed() {
     }
 }
 
+/// An extension and a release in a moving slot, which its paused master has received.
+struct PausedWrites {
+    deployment: Deployment,
+    source: Wire,
+    extended: String,
+    released: String,
+    extender: Wire,
+    releaser: Wire,
+}
+
+impl PausedWrites {
+    /// A node asks whether the move has ended before it sends such a write. Returns `None` if that question is behind one of the node's own
+    /// periodic writes, which the pause blocks too.
+    fn try_start() -> Option<Self> {
+        let deployment = Deployment::start(Topology::Cluster);
+        let Locks { library: extended, .. } = Locks::take(&deployment, HEALTHY);
+        let released = format!("{extended}:released");
+        assert_eq!(set_nx(&mut deployment.client(1), &released, &token(1)).text(), "OK");
+        deployment.upstream.cluster().begin_migration(&extended, FAILING);
+        run_on(&deployment, FAILING, "CLUSTER SAVECONFIG");
+        // A new key is redirected, so its reply comes after the round for the move. That round would wait for the pause, and hold up the writes.
+        for (node, mut client) in deployment.clients().into_iter().enumerate() {
+            assert_eq!(set_nx(&mut client, &format!("{extended}:new-{node}"), "token").text(), "OK");
+        }
+        let mut source = deployment.upstream.cluster().servers[HEALTHY].side_wire();
+        let [mut extender, mut releaser] = [1, 0].map(|node| deployment.nodes[node].wire());
+        source.run("CLIENT PAUSE 60000 WRITE");
+        extender.ask(&["EVAL", RENEW_SCRIPT, "1", &extended, "token", &(2 * LONG_MS).to_string()]);
+        releaser.ask(&["EVAL", RELEASE_SCRIPT, "1", &released, &token(1)]);
+        poll_until(Duration::from_secs(3), || {
+            let clients = source.run("CLIENT LIST").text();
+            let paused = clients.lines().filter(|client| client.contains(" flags=b ") && client.contains(" cmd=eval "));
+            (paused.count() == 2).then_some(())
+        })?;
+        Some(Self { deployment, source, extended, released, extender, releaser })
+    }
+}
+
 #[test]
 fn a_write_that_is_in_flight_while_its_slot_is_recovered_is_kept_or_not_acknowledged() {
-    let mut deployment = Deployment::start(Topology::Cluster);
-    let Locks { library: extended, .. } = Locks::take(&deployment, HEALTHY);
-    let released = format!("{extended}:released");
-    assert_eq!(set_nx(&mut deployment.client(1), &released, &token(1)).text(), "OK");
-    deployment.upstream.cluster().begin_migration(&extended, FAILING);
-    run_on(&deployment, FAILING, "CLUSTER SAVECONFIG");
-    // A new key is redirected, so its reply comes after the round for the move. That round would wait for the pause, and hold up the writes.
-    for (node, mut client) in deployment.clients().into_iter().enumerate() {
-        assert_eq!(set_nx(&mut client, &format!("{extended}:new-{node}"), "token").text(), "OK");
-    }
-    let mut source = deployment.upstream.cluster().servers[HEALTHY].side_wire();
-    source.run("CLIENT PAUSE 60000 WRITE");
-    let [mut extender, mut releaser] = [1, 0].map(|node| deployment.nodes[node].wire());
-    extender.ask(&["EVAL", RENEW_SCRIPT, "1", &extended, "token", &(2 * LONG_MS).to_string()]);
-    releaser.ask(&["EVAL", RELEASE_SCRIPT, "1", &released, &token(1)]);
-    eventually("both writes have reached the master", || {
-        let clients = source.run("CLIENT LIST").text();
-        let paused = clients.lines().filter(|client| client.contains(" flags=b ") && client.contains(" cmd=eval "));
-        (paused.count() == 2).then_some(())
-    });
+    let PausedWrites { mut deployment, mut source, extended, released, extender, releaser } =
+        (0..10).find_map(|_| PausedWrites::try_start()).expect("both writes reach the master");
     deployment.upstream.fail(Failure::EmptyRestart);
     (0..2).for_each(|node| _ = deployment.await_grants(node));
     source.run("CLIENT UNPAUSE");

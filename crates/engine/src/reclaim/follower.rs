@@ -287,6 +287,8 @@ impl<'a> MasterFollower<'a> {
         let retry_after =
             |error: &StoreError| if error.is_permission_denied() { PERMISSION_RETRY } else { REFUSAL_RETRY };
         self.report_at = refusal.map(|error| Instant::now() + retry_after(error));
+        // A master whose slots are all moving redirects its roster. The rounds for those slots protect their locks.
+        let refusal = refusal.filter(|error| !error.is_caused_by_move());
         let is_news = self.reclaimer.state.set_refusal(self.address.to_string(), refusal.map(StoreError::to_string));
         match refusal.filter(|_| self.reclaimer.compatibility.is_compatible()) {
             Some(error) if is_news => tracing::warn!(
