@@ -99,6 +99,9 @@ impl<'a> EpochRound<'a> {
         }
         let (mut runner, outcome) = self.take_part(connections, Subject::NewEpoch).await;
         let (objections, is_alone) = match outcome {
+            Ok(Outcome::Complete(_)) if self.are_objections_outdated(runner.participant.roster()) => {
+                (self.objections.clone(), false)
+            }
             Ok(Outcome::Complete(objections)) => (objections, false),
             Ok(outcome) => unreachable!("the round of a new epoch does not end as {outcome:?}"),
             // A full master grants nothing, and must not begin to before the leases are back.
@@ -162,6 +165,17 @@ impl<'a> EpochRound<'a> {
             Err(error) => Err(error),
         };
         (runner, outcome)
+    }
+
+    /// Objections stay in the roster for the whole epoch. They mean nothing to a node that starts after every lease from before the round has
+    /// ended. If their slots are still closed, it learns that from [`Self::slots_being_redone`].
+    fn are_objections_outdated(&self, roster: &Roster) -> bool {
+        let Reclaimer { store, settings, .. } = self.reclaimer;
+        let age_ms = |at_s: u64| {
+            (store.fences().upstream_now_us() / 1000).saturating_sub(at_s.saturating_add(1).saturating_mul(1000))
+        };
+        self.prior_knowledge == PriorKnowledge::None
+            && roster.first_round_at_s().is_some_and(|at_s| age_ms(at_s) > settings.longest_lease_ms())
     }
 
     fn is_listed(&self, roster: &Roster) -> bool {

@@ -218,6 +218,12 @@ fn no_lock_has_a_second_holder_on_a_cluster() {
     check(Topology::Cluster, 4);
 }
 
+/// In this seed, a slot leaves a master during its recovery, and a node is restarted long afterwards.
+#[test]
+fn old_objections_to_a_slot_cause_no_guard() {
+    with_world(Topology::Cluster.first_seed() + 200, false, |world| run(world, Topology::Cluster, true));
+}
+
 #[test]
 fn without_the_setting_the_same_faults_give_second_holders() {
     for topology in Topology::ALL {
