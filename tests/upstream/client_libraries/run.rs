@@ -6,10 +6,14 @@ use super::driver::Drivers;
 use super::table::{Outcome, Setup, setups};
 use crate::reclaim::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::sentinels::MASTER_NAME;
-use lockgate_testkit::{Lockgate, Reply, SetOnDrop, eventually};
+use lockgate_testkit::{Reply, SetOnDrop};
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// Every 5 s, Jedis tries a lost Sentinel again. It asks for the master and then subscribes, so it misses a switch between the two. Its
+/// connection has no name by which a test could wait for it.
+const JEDIS_RESUBSCRIPTION_TIME: Duration = Duration::from_secs(6);
 
 pub fn check_clients(topology: Topology, entry: Entry) {
     let mut upstream = Upstream::start(topology);
@@ -50,17 +54,14 @@ fn restart_nodes(applications: &[&Application], deployment: &mut Deployment, ent
         each(all(), "at rest", Application::await_good_round);
         all().for_each(Application::forget_errors);
         for number in 0..deployment.nodes.len() {
-            let subscribers = count_jedis_subscribers(&deployment.nodes[number]);
             deployment.stop_node(number);
             let movable = all().filter(|application| entry == Entry::Balancer || !application.setup.has_one_address());
             each(movable, &format!("while node {number} is down"), Application::await_good_round);
             deployment.restart_node(number);
+            let resubscribed_at = Instant::now() + JEDIS_RESUBSCRIPTION_TIME;
             each(all(), &format!("after node {number} is back"), Application::await_good_round);
-            // Jedis asks a Sentinel for the master and then subscribes, so it would miss a switch between the two.
             if entry == Entry::Direct && number + 1 < deployment.nodes.len() {
-                eventually("Jedis has subscribed again", || {
-                    (count_jedis_subscribers(&deployment.nodes[number]) >= subscribers).then_some(())
-                });
+                std::thread::sleep(resubscribed_at.saturating_duration_since(Instant::now()));
             }
         }
     });
@@ -68,11 +69,6 @@ fn restart_nodes(applications: &[&Application], deployment: &mut Deployment, ent
         each(all(), "during the rolling restart", Application::expect_only_connection_errors);
     }
     each(all(), "releasing after the rolling restart", Application::hand_over);
-}
-
-fn count_jedis_subscribers(node: &Lockgate) -> usize {
-    let clients = node.wire().run("CLIENT LIST").text();
-    clients.lines().filter(|client| client.contains(" name=jedis-listener ") && !client.contains(" sub=0 ")).count()
 }
 
 /// A replica that is promoted has all the held locks. A single server restarts from a snapshot that has only those of the control.

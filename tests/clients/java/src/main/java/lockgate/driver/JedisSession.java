@@ -4,7 +4,6 @@ import java.util.List;
 import java.util.Set;
 import java.util.stream.Collectors;
 import redis.clients.jedis.CommandArguments;
-import redis.clients.jedis.DefaultJedisClientConfig;
 import redis.clients.jedis.HostAndPort;
 import redis.clients.jedis.RedisClient;
 import redis.clients.jedis.RedisClusterClient;
@@ -21,11 +20,7 @@ final class JedisSession implements Session {
         HostAndPort node = HostAndPort.from(addresses.get(0));
         Set<HostAndPort> nodes = addresses.stream().map(HostAndPort::from).collect(Collectors.toSet());
         switch (mode) {
-            case "sentinel" -> {
-                // The test finds the subscriptions by this name.
-                var listener = DefaultJedisClientConfig.builder().clientName("jedis-listener").build();
-                jedis = RedisSentinelClient.builder().masterName(master).sentinels(nodes).sentinelClientConfig(listener).build();
-            }
+            case "sentinel" -> jedis = RedisSentinelClient.builder().masterName(master).sentinels(nodes).build();
             case "cluster" -> jedis = RedisClusterClient.create(nodes);
             default -> jedis = RedisClient.create(node);
         }
