@@ -30,6 +30,8 @@ use lockgate_telemetry::log::print_error;
 
 /// How long exiting waits for `LOCK.RELEASE` after the lock was lost or the wait for it was interrupted.
 const RELEASE_ON_ABORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// No scan for new orphans begins this shortly before the SIGKILL.
+const LAST_SCAN_MARGIN: Duration = Duration::from_millis(500);
 
 struct JobSupervisor {
     lock_request: Arc<ExecLockRequest>,
@@ -188,7 +190,9 @@ impl JobSupervisor {
             }
             let (action, mut wake_at) = schedule.due_action(now);
             self.report_lock_loss(schedule);
-            if action != ChildProcessAction::Run {
+            // A scan is slow on a busy host, and must not delay the SIGKILL.
+            let is_kill_near = action == last_action && wake_at.is_some_and(|at| at < now + LAST_SCAN_MARGIN);
+            if action != ChildProcessAction::Run && !is_kill_near {
                 if action != last_action || next_scan_at <= now {
                     match action {
                         ChildProcessAction::Kill => job.kill(),
