@@ -112,7 +112,7 @@ RUNS ?= 10
 
 test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky ones
 	@scripts/setup-extra-tests.sh
-	tests/run --beside-build --stress-count $(RUNS) --test-threads 24 --status-level fail
+	tests/run --beside-build --stress-count $(RUNS) --test-threads 48 --status-level fail
 
 lint: ## rustfmt, clippy and rustdoc, warnings as errors; the usual linters and type checkers for other languages
 	@scripts/setup-rust.sh
