@@ -51,9 +51,7 @@ impl KeyRange {
     }
 
     pub fn slots(&self) -> SlotSet {
-        (0..SLOT_COUNT)
-            .filter(|slot| self.0.as_ref().is_none_or(|(map, index)| map.index_of(*slot) == Some(*index)))
-            .collect()
+        self.master().map_or_else(|| (0..SLOT_COUNT).collect(), |master| master.slots.clone())
     }
 
     fn master(&self) -> Option<&SlotMaster> {

@@ -2,13 +2,18 @@
 
 use super::client::{Client, FAILOVER_TIMEOUT, key};
 use super::deployment::Deployment;
+use super::slot_moves::HEALTHY;
 use super::upstream::{Failure, Topology, Upstream};
+use lockgate_testkit::clusters::MoveKind;
 use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually, poll_until};
 use std::time::{Duration, Instant};
 
 /// A guard of this length does not end during a test.
 const LONG_GUARD: &str = "failover.strict = true\nmax_ttl = '10m'\n";
 const GRACE: &str = "failover.grace = '1s'\n";
+const KEY_OF_EACH_SHARD: [&str; 3] = ["probe:{b}", "probe:{c}", "probe:{a}"];
+/// It is in slot 0, so the roster of a master that gets this slot moves there.
+const KEY_IN_FIRST_SLOT: &str = "job:{la2}";
 
 /// Ends the guard in the way that health names.
 fn end_guard(deployment: &Deployment) {
@@ -22,17 +27,19 @@ fn end_guard(deployment: &Deployment) {
 fn start(topology: Topology, config: &str) -> Deployment {
     let deployment = Deployment::start_with(Upstream::start(topology), 2, config);
     for mut client in deployment.clients() {
-        eventually("the first guard has ended", || {
-            end_guard(&deployment);
-            client.try_call(&["LOCK.ACQUIRE", &key("probe"), "probe", "TTL", "1"]).ok()
-        });
+        for key in KEY_OF_EACH_SHARD {
+            eventually("the first guard has ended", || {
+                end_guard(&deployment);
+                client.try_call(&["LOCK.ACQUIRE", key, "probe", "TTL", "1"]).ok()
+            });
+        }
     }
     deployment
 }
 
 /// Repeats a rival's call until it is granted or a guard refuses it.
-fn ask_until_decided(client: &mut Client, name: &str) -> Result<i64, String> {
-    let ask = || match client.try_call(&["LOCK.ACQUIRE", &key(name), "rival", "TTL", "1000"]) {
+fn ask_until_decided(client: &mut Client, key: &str) -> Result<i64, String> {
+    let ask = || match client.try_call(&["LOCK.ACQUIRE", key, "rival", "TTL", "1000"]) {
         Ok(Reply::Int(fence)) => Some(Ok(fence)),
         Err(error) if error.contains("restart guard") => Some(Err(error)),
         _ => None,
@@ -51,7 +58,7 @@ fn assert_guard_after_double_failure(topology: Topology, failure: Failure) {
     // On a busy machine the Sentinels may fail over again until then, which would begin another guard.
     deployment.upstream.repair();
 
-    let refusal = ask_until_decided(&mut survivor, "never used").unwrap_err();
+    let refusal = ask_until_decided(&mut survivor, &key("never used")).unwrap_err();
     assert!(refusal.starts_with("UNAVAILABLE"), "{refusal}");
     assert!(!matches!(survivor.try_call(&["LOCK.ACQUIRE", &key("lost"), "rival"]), Ok(Reply::Int(_))));
     let reasons = survivor.run("LOCK.HEALTH").field("reasons");
@@ -88,13 +95,13 @@ fn assert_no_guard_after_single_failures(topology: Topology, failure: Failure) {
     for node in 0..2 {
         deployment.stop_node(node);
         deployment.restart_node(node);
-        ask_until_decided(&mut deployment.client(node), &format!("restarted:{node}")).unwrap();
+        ask_until_decided(&mut deployment.client(node), &key(&format!("restarted:{node}"))).unwrap();
         deployment.await_discovery();
     }
     deployment.upstream.stop_replication();
     deployment.upstream.fail(failure);
     for (node, mut client) in deployment.clients().into_iter().enumerate() {
-        ask_until_decided(&mut client, &format!("recovered:{node}")).unwrap();
+        ask_until_decided(&mut client, &key(&format!("recovered:{node}"))).unwrap();
         client.assert_held("held", "ann");
     }
 }
@@ -112,6 +119,51 @@ fn a_rolling_update_and_a_sentinel_failover_begin_no_guard() {
 #[test]
 fn a_rolling_update_and_a_cluster_failover_begin_no_guard() {
     assert_no_guard_after_single_failures(Topology::Cluster, Failure::Crash);
+}
+
+fn assert_guard_after_a_move_off_a_failed_master(key: &str) {
+    let mut deployment = start(Topology::Cluster, &format!("{LONG_GUARD}{GRACE}"));
+    deployment.upstream.stop_replication();
+    assert!(deployment.client(0).run(&format!("LOCK.ACQUIRE {key} ann TTL 600000")).int() > 0);
+    deployment.nodes.iter_mut().for_each(Lockgate::kill);
+    deployment.upstream.fail(Failure::Takeover);
+    deployment.upstream.repair();
+    deployment.upstream.cluster().move_slot(key, HEALTHY, MoveKind::KeyByKey);
+    (0..2).for_each(|node| deployment.restart_node(node));
+    for mut client in deployment.clients() {
+        ask_until_decided(&mut client, key).unwrap_err();
+    }
+}
+
+#[test]
+fn a_slot_that_leaves_a_failed_master_while_no_node_runs_is_guarded() {
+    assert_guard_after_a_move_off_a_failed_master(&key("lost"));
+}
+
+#[test]
+fn such_a_slot_is_guarded_although_it_gives_its_new_master_an_empty_roster() {
+    assert_guard_after_a_move_off_a_failed_master(KEY_IN_FIRST_SLOT);
+}
+
+#[test]
+fn slot_moves_and_the_restarts_after_them_begin_no_guard() {
+    let mut deployment = start(Topology::Cluster, &format!("{LONG_GUARD}failover.grace = '10s'"));
+    let keys = [key("moved"), KEY_IN_FIRST_SLOT.to_owned()];
+    let assert_grants = |deployment: &Deployment, node: usize| {
+        for key in keys.iter().map(String::as_str).chain(KEY_OF_EACH_SHARD) {
+            ask_until_decided(&mut deployment.client(node), &format!("{key}:{}", fastrand::u64(..))).unwrap();
+        }
+    };
+    for (node, key) in keys.iter().enumerate() {
+        deployment.stop_node(node);
+        deployment.upstream.cluster().move_slot(key, HEALTHY, MoveKind::KeyByKey);
+        deployment.restart_node(node);
+        (0..2).for_each(|node| assert_grants(&deployment, node));
+        deployment.await_discovery();
+    }
+    (0..2).for_each(|node| deployment.stop_node(node));
+    deployment.restart_node(0);
+    assert_grants(&deployment, 0);
 }
 
 #[test]
@@ -152,7 +204,7 @@ fn count_second_holders(topology: Topology, is_strict: bool, lease: Duration, co
         let asked = if fastrand::bool() { node } else { 1 - node };
         (asked == node).then(|| deployment.restart_node(node));
         let mut rival = deployment.client(asked);
-        poll_until(FAILOVER_TIMEOUT, || ask_until_decided(&mut rival, &name).ok()).expect("the guard ends");
+        poll_until(FAILOVER_TIMEOUT, || ask_until_decided(&mut rival, &key(&name)).ok()).expect("the guard ends");
         let is_granted_twice = sent_at.elapsed() < lease;
         deployment.upstream.repair();
         (asked != node).then(|| deployment.restart_node(node));

@@ -18,6 +18,7 @@ mod released;
 mod roster;
 mod round;
 mod scope;
+mod slot_places;
 mod slot_set;
 mod snapshot;
 mod stored_names;
@@ -49,6 +50,7 @@ pub use round::{
     RoundTrip, Subject,
 };
 pub use scope::{MissedRound, Objections, SlotScope};
+pub use slot_places::SlotPlaces;
 pub use slot_set::{SLOT_COUNT, SlotSet};
 pub use snapshot::{Snapshot, is_snapshot};
 pub use stored_names::{Chunk, ChunkWriter, EncodedChunk, StoredName};

@@ -1,6 +1,7 @@
 //! A set of a cluster's slots.
 
 use std::fmt;
+use std::ops::Range;
 
 pub const SLOT_COUNT: u16 = 16_384;
 
@@ -58,6 +59,27 @@ impl SlotSet {
         self.words.iter_mut().zip(&other.words).for_each(|(own, other)| *own |= other);
     }
 
+    pub fn insert_range(&mut self, slots: Range<u16>) {
+        debug_assert!(slots.end <= SLOT_COUNT);
+        let mut next = slots.start;
+        while next < slots.end {
+            let (index, count) = (usize::from(next / 64), (64 - next % 64).min(slots.end - next));
+            self.words.resize(self.words.len().max(index + 1), 0);
+            self.words[index] |= u64::MAX >> (64 - count) << (next % 64);
+            next += count;
+        }
+    }
+
+    pub fn without(&self, other: &SlotSet) -> SlotSet {
+        let mut rest = self.clone();
+        rest.subtract(other);
+        rest
+    }
+
+    pub fn intersection(&self, other: &SlotSet) -> SlotSet {
+        self.without(&self.without(other))
+    }
+
     pub fn subtract(&mut self, other: &SlotSet) {
         self.words.iter_mut().zip(&other.words).for_each(|(own, other)| *own &= !other);
         self.words.truncate(self.words.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1));
@@ -88,7 +110,7 @@ impl SlotSet {
             if first < next || last < first || last >= SLOT_COUNT {
                 return None;
             }
-            slots.extend(first..=last);
+            slots.insert_range(first..last + 1);
             next = last + 1;
         }
         Some(slots)
@@ -138,5 +160,14 @@ mod tests {
         assert_eq!(SlotSet::parse("0-2,9,63-64"), Some(slots));
         assert_eq!(SlotSet::parse(""), Some(SlotSet::default()));
         assert_eq!(["5-3", "16384", "1,1", "x"].map(SlotSet::parse), [None, None, None, None]);
+    }
+
+    #[test]
+    fn a_range_inserts_each_of_its_slots() {
+        for range in [0..0, 0..1, 5..64, 63..65, 64..128, 70..300, 0..SLOT_COUNT] {
+            let mut slots = SlotSet::default();
+            slots.insert_range(range.clone());
+            assert_eq!(slots, range.collect());
+        }
     }
 }

@@ -26,6 +26,7 @@ use crate::reclaim_state::{EpochStart, RecoveryTotals};
 
 /// An open node's notes for a late one use at most this fraction of the master's free memory.
 const NOTES_MEMORY_DIVISOR: u64 = 8;
+const OBJECTION_LIFETIME_GRACES: u64 = 2;
 const START_WAIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What this node has known before an epoch.
@@ -63,6 +64,7 @@ pub struct EpochRound<'a> {
     highest: FastMap<CounterId, u64>,
     /// This node's objections: the slots that need a round of their own.
     objections: Objections,
+    has_started_after_round: bool,
 }
 
 impl<'a> EpochRound<'a> {
@@ -72,8 +74,8 @@ impl<'a> EpochRound<'a> {
         epoch: &'a Epoch,
         prior_knowledge: PriorKnowledge,
     ) -> Self {
-        let (highest, objections) = Default::default();
-        EpochRound { reclaimer, router, master, epoch, prior_knowledge, highest, objections }
+        let (highest, objections, has_started_after_round) = Default::default();
+        EpochRound { reclaimer, router, master, epoch, prior_knowledge, highest, objections, has_started_after_round }
     }
 
     fn has_failed_over(&self) -> bool {
@@ -99,9 +101,7 @@ impl<'a> EpochRound<'a> {
         }
         let (mut runner, outcome) = self.take_part(connections, Subject::NewEpoch).await;
         let (objections, is_alone) = match outcome {
-            Ok(Outcome::Complete(_)) if self.are_objections_outdated(runner.participant.roster()) => {
-                (self.objections.clone(), false)
-            }
+            Ok(Outcome::Complete(_)) if self.has_started_after_round => (self.objections.clone(), false),
             Ok(Outcome::Complete(objections)) => (objections, false),
             Ok(outcome) => unreachable!("the round of a new epoch does not end as {outcome:?}"),
             // A full master grants nothing, and must not begin to before the leases are back.
@@ -124,7 +124,12 @@ impl<'a> EpochRound<'a> {
         let roster = if is_alone { Roster::default() } else { runner.participant.roster().clone() };
         let min_trusted_fence = (!is_alone).then(|| self.min_trusted_fence(&roster));
         if self.prior_knowledge != PriorKnowledge::OtherMasters {
-            self.reclaimer.report_recovery(&self.master.keys, None, &roster, runner.redo.totals.has_lost_hold);
+            self.reclaimer.report_recovery(
+                (&self.master.keys, self.epoch),
+                None,
+                &roster,
+                runner.redo.totals.has_lost_hold,
+            );
         }
         self.record_completion(&roster, runner.redo.totals, started_at);
         Ok(Recovered { min_trusted_fence, refusal: runner.redo.refusal })
@@ -151,6 +156,8 @@ impl<'a> EpochRound<'a> {
         'a: 'r,
     {
         let (reclaimer, first_read) = (self.reclaimer, self.read_roster(connections).await);
+        self.has_started_after_round = self.prior_knowledge == PriorKnowledge::None
+            && first_read.as_ref().is_ok_and(|(roster, _)| self.is_long_over(roster));
         let facts = EpochFacts {
             name: self.epoch.identity.epoch_name.clone(),
             has_failed_over: self.has_failed_over(),
@@ -167,15 +174,15 @@ impl<'a> EpochRound<'a> {
         (runner, outcome)
     }
 
-    /// Objections stay in the roster for the whole epoch. They mean nothing to a node that starts after every lease from before the round has
-    /// ended. If their slots are still closed, it learns that from [`Self::slots_being_redone`].
-    fn are_objections_outdated(&self, roster: &Roster) -> bool {
+    /// Objections stay in the roster for the whole epoch. They mean nothing to a node that starts well after the round, because their slots
+    /// have had a round of their own by then. If that is not over, the node learns it from [`Self::slots_being_redone`].
+    fn is_long_over(&self, roster: &Roster) -> bool {
         let Reclaimer { store, settings, .. } = self.reclaimer;
         let age_ms = |at_s: u64| {
             (store.fences().upstream_now_us() / 1000).saturating_sub(at_s.saturating_add(1).saturating_mul(1000))
         };
-        self.prior_knowledge == PriorKnowledge::None
-            && roster.first_round_at_s().is_some_and(|at_s| age_ms(at_s) > settings.longest_lease_ms())
+        let is_old = |at_s| age_ms(at_s) > OBJECTION_LIFETIME_GRACES * settings.failover.grace_ms;
+        self.is_listed(roster) && roster.is_complete() && roster.first_round_at_s().is_some_and(is_old)
     }
 
     fn is_listed(&self, roster: &Roster) -> bool {

@@ -219,7 +219,7 @@ impl<'a> SlotRounds<'a> {
         };
         if let Some((scope, _)) = self.entered.as_ref().filter(|(scope, _)| scope.redoes_all) {
             let (roster, has_lost_hold) = (runner.participant.roster(), runner.redo.totals.has_lost_hold);
-            reclaimer.report_recovery(&master.keys, Some(scope.slots.clone()), roster, has_lost_hold);
+            reclaimer.report_recovery((&master.keys, epoch), Some(scope.slots.clone()), roster, has_lost_hold);
         }
         self.finish(&objections, runner.redo.totals);
         connections.set_importer(None);

@@ -30,6 +30,7 @@ pub struct SlotMaster {
     /// changes when ranges of slots are added or removed.
     pub(crate) steady_slot: Slot,
     pub(crate) config_epoch: u64,
+    pub(crate) slots: SlotSet,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -132,7 +133,11 @@ impl SlotMap {
             let stable = || slots().filter(|slot| !open.contains(*slot));
             let newest = own().map(|(_, node)| node).max_by_key(|node| node.config_epoch);
             let (Some(node), Some(first_slot)) = (newest, slots().next().and_then(Slot::from_number)) else { continue };
-            own().for_each(|(slots, _)| self.master_by_slot[slots.start.into()..slots.end.into()].fill(index));
+            let mut owned = SlotSet::default();
+            for (slots, _) in own() {
+                self.master_by_slot[slots.start.into()..slots.end.into()].fill(index);
+                owned.insert_range(slots);
+            }
             self.masters.push(SlotMaster {
                 id: node.id.clone(),
                 address: node.address.clone(),
@@ -140,6 +145,7 @@ impl SlotMap {
                 first_stable_slot: stable().next().and_then(Slot::from_number).unwrap_or(first_slot),
                 steady_slot: stable().min_by_key(scrambled).and_then(Slot::from_number).unwrap_or(first_slot),
                 config_epoch: node.config_epoch,
+                slots: owned,
             });
         }
     }
@@ -179,7 +185,7 @@ impl SlotMap {
     }
 
     pub(crate) fn slots_of_master(&self, index: usize) -> impl Iterator<Item = Slot> {
-        (0..).map_while(Slot::from_number).filter(move |slot| self.master_index(*slot) == Some(index))
+        self.masters.get(index).into_iter().flat_map(|master| master.slots.iter()).filter_map(Slot::from_number)
     }
 
     pub(super) fn has_same_owners(&self, other: &SlotMap) -> bool {

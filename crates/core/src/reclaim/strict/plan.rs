@@ -4,6 +4,7 @@ use super::guards::{Guards, MasterClock};
 use super::register::Standing;
 use crate::domain::MonotonicTime;
 use crate::reclaim::roster::RosterEdit;
+use crate::reclaim::slot_places::SlotPlaces;
 use crate::reclaim::slot_set::SlotSet;
 
 /// What the plan asks of the node that it runs on.
@@ -33,6 +34,10 @@ pub enum Departure {
 #[derive(Debug, Clone, Default)]
 pub struct MasterFacts {
     pub slots: SlotSet,
+    pub places: SlotPlaces,
+    /// The slots that wait for a round, which may find that they have lost keys.
+    pub closed_slots: SlotSet,
+    /// Set in a cluster.
     pub roster_slot: Option<u16>,
     /// No other server is known to have replaced it.
     pub is_confirmed: bool,
@@ -57,6 +62,8 @@ pub struct Plan {
     pub(super) guards: Guards,
     /// The guards cover all that the master's recoveries may have missed.
     pub(super) settles: bool,
+    /// The master's slots of which this node cannot say what they have lost.
+    pub(super) unknown_slots: SlotSet,
     pub(super) made_at: MonotonicTime,
     pub(super) recovery_count: u64,
 }

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use crate::reclaim::roster::{Roster, RosterEdit};
+use crate::reclaim::slot_places::SlotPlaces;
 use crate::reclaim::slot_set::SlotSet;
 
 const GRANTOR_FIELD_PREFIX: &str = "grantor:";
-/// Says that a grantor has decided what the master may have lost.
+/// Says that a grantor has decided what the master may have lost, and lists the slots for which that holds.
 const SETTLED_FIELD: &str = "strict";
 /// An operator deletes this field to end all guards.
 pub const GUARD_FIELD: &str = "guard";
@@ -135,7 +136,16 @@ impl Register {
     }
 
     pub fn is_settled(&self) -> bool {
-        self.roster.field(SETTLED_FIELD).and_then(|value| self.current(value)).is_some()
+        self.settled_text().is_some()
+    }
+
+    /// `None` unless the register is settled.
+    pub fn settled_slots(&self) -> Option<SlotPlaces> {
+        self.settled_text().map(SlotPlaces::parse)
+    }
+
+    fn settled_text(&self) -> Option<&str> {
+        self.current(self.roster.field(SETTLED_FIELD)?)
     }
 
     pub fn guards(&self) -> StoredGuards {
@@ -150,8 +160,8 @@ impl Register {
     }
 
     /// The value names `node`, so that only one of two such edits applies.
-    pub fn set_settled(&self, node: &str) -> RosterEdit {
-        self.roster.edit(SETTLED_FIELD, format!("{} {node}", self.tag))
+    pub fn set_settled(&self, node: &str, slots: &SlotPlaces) -> RosterEdit {
+        self.roster.edit(SETTLED_FIELD, format!("{} {slots} {node}", self.tag))
     }
 
     pub fn set_guards(&self, guards: &StoredGuards) -> RosterEdit {

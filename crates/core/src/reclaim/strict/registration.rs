@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::register::{Grantor, Register, Standing};
 use crate::domain::MonotonicTime;
 use crate::reclaim::round::RoundTrip;
+use crate::reclaim::slot_places::SlotPlaces;
 use crate::reclaim::slot_set::SlotSet;
 
 /// A gap between two reads counts as at most this fraction of the grace period, so that a master's stall makes no node look silent.
@@ -38,7 +39,10 @@ pub(super) struct Registration {
     pub refreshed_at: Option<MonotonicTime>,
     /// When this node asked to be admitted, and how many recoveries it had had by then.
     pub joined: Option<(MonotonicTime, u64)>,
-    pub has_been_settled: bool,
+    /// From the latest reading in which the register was settled.
+    pub settled_slots: Option<SlotPlaces>,
+    /// Slots that have been unknown to this node ever since that time.
+    pub unknown_slots: Option<(SlotSet, MonotonicTime)>,
 }
 
 impl Observed {
@@ -73,8 +77,17 @@ impl Registration {
             observed.counted_until = observed.counted_until.max(trip.sent_at);
             self.others.insert(node.to_owned(), observed);
         }
-        self.has_been_settled |= register.is_settled();
+        self.settled_slots = register.settled_slots().or(self.settled_slots.take());
         self.register = Some((register, roster_slot));
+    }
+
+    pub fn has_been_settled(&self) -> bool {
+        self.settled_slots.is_some()
+    }
+
+    pub fn record_unknown_slots(&mut self, slots: SlotSet, now: MonotonicTime) {
+        let earlier = self.unknown_slots.take().map(|(earlier, since)| (earlier.intersection(&slots), since));
+        self.unknown_slots = earlier.into_iter().chain([(slots, now)]).find(|(slots, _)| !slots.is_empty());
     }
 
     /// The other nodes that may have leases here. One that is joining may have been admitted since.

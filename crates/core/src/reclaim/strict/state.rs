@@ -18,9 +18,12 @@ pub struct RegistrationId(u64);
 /// A round that has restored locks. Outside a cluster, all keys are in slot 0.
 #[derive(Debug, Clone, Default)]
 pub struct Recovery {
+    /// The epoch of the master on which it has run.
+    pub epoch: String,
     pub slots: SlotSet,
     /// The round is for slots that have moved, so their master has no new register.
     pub is_for_moved_slots: bool,
+    pub present_nodes: Vec<String>,
     pub silent_nodes: Vec<String>,
     /// This node has not restored all its own `LOCK.*` leases.
     pub has_lost_leases: bool,
@@ -30,6 +33,7 @@ pub struct Recovery {
 #[derive(Debug, Clone)]
 pub(super) struct Unsettled {
     pub number: u64,
+    pub epoch: String,
     pub slots: SlotSet,
     /// The grantors that must show up, until this node has listed them.
     pub expected: Grantors,
@@ -104,36 +108,48 @@ impl StrictState {
 
     /// Call it before the slots are opened.
     pub fn on_recovery(&mut self, recovery: Recovery, node: &impl GrantorNode) {
-        let Recovery { slots, is_for_moved_slots, silent_nodes, has_lost_leases } = recovery;
+        let Recovery { epoch, slots, is_for_moved_slots, present_nodes, silent_nodes, has_lost_leases } = recovery;
         let earlier = self.registrations.values().filter(|known| known.slots.overlaps(&slots));
         let mut expected: Grantors = earlier.flat_map(Registration::known_grantors).collect();
-        let anywhere: Grantors = self.registrations.values().flat_map(Registration::known_grantors).collect();
-        let known = if is_for_moved_slots { &anywhere } else { &expected };
-        let silent = silent_nodes.iter().filter_map(|node| known.get(node));
-        let mut missing_lease_ms = silent.map(|grantor| grantor.lease_max_ms).max().unwrap_or(0);
-        if has_lost_leases || (is_for_moved_slots && !self.is_informed(&slots, node)) {
+        let mut missing_lease_ms = 0;
+        // This recovery takes its slots from the earlier ones, so a master that keeps failing does not grow the list.
+        for earlier in self.unsettled.iter_mut().filter(|earlier| earlier.slots.overlaps(&slots)) {
+            expected.extend(earlier.expected.clone());
+            missing_lease_ms = missing_lease_ms.max(earlier.missing_lease_ms);
+            earlier.slots.subtract(&slots);
+        }
+        self.unsettled.retain(|earlier| !earlier.slots.is_empty());
+        // In a register that is not new, an entry does not show that its node has restored its leases.
+        let is_missing = |name: &String| match is_for_moved_slots {
+            true => !present_nodes.contains(name) && !node.has_taken_over(name),
+            false => silent_nodes.contains(name),
+        };
+        let mut missing: Vec<_> = expected.extract_if(.., |name, _| is_missing(name)).collect();
+        if is_for_moved_slots {
+            let anywhere = self.registrations.values().flat_map(Registration::known_grantors);
+            missing.extend(anywhere.filter(|(name, _)| silent_nodes.contains(name)));
+        }
+        missing_lease_ms = missing.iter().map(|(_, grantor)| grantor.lease_max_ms).fold(missing_lease_ms, u64::max);
+        if has_lost_leases {
             missing_lease_ms = missing_lease_ms.max(self.lease_max_ms(node));
         }
-        expected.retain(|node, _| !silent_nodes.contains(node));
         self.recovery_count += 1;
-        let mut unsettled = Unsettled { number: self.recovery_count, slots, expected, missing_lease_ms };
-        // A master that keeps failing before it is settled must not grow the list.
-        for earlier in self.unsettled.extract_if(.., |earlier| earlier.slots == unsettled.slots).collect::<Vec<_>>() {
-            unsettled.expected.extend(earlier.expected.into_iter().filter(|(node, _)| !silent_nodes.contains(node)));
-            unsettled.missing_lease_ms = unsettled.missing_lease_ms.max(earlier.missing_lease_ms);
-        }
-        self.unsettled.push(unsettled);
+        self.unsettled.push(Unsettled { number: self.recovery_count, epoch, slots, expected, missing_lease_ms });
     }
 
-    /// Whether this node would know of every grantor in `slots`, or of a node that knows it. A new node that gets no answer from any grantor
-    /// waits for their longest lease, so this node can rely on its knowledge for that long.
     pub(super) fn is_informed(&self, slots: &SlotSet, node: &impl GrantorNode) -> bool {
+        slots.without(&self.informed_slots(node)).is_empty()
+    }
+
+    /// The slots in which this node would know of every grantor, or of a node that knows it. A new node that gets no answer from any grantor
+    /// waits for their longest lease, so this node can rely on its knowledge for that long.
+    pub(super) fn informed_slots(&self, node: &impl GrantorNode) -> SlotSet {
         let is_recent = |at: MonotonicTime| node.now() < at.plus_ms(node.lease_max_ms().max(self.validity_ms()));
-        let mut unknown = slots.clone();
+        let mut slots = SlotSet::default();
         for known in self.registrations.values().filter(|known| known.confirmed_at.is_some_and(is_recent)) {
-            unknown.subtract(&known.slots);
+            slots.extend_from(&known.slots);
         }
-        unknown.is_empty()
+        slots
     }
 
     pub(super) fn lease_max_ms(&self, node: &impl GrantorNode) -> u64 {
@@ -176,14 +192,18 @@ impl StrictState {
         (registration.joined, registration.unlisted) = Default::default();
         registration.slots.extend_from(&master.slots);
         registration.confirmed_at = master.is_confirmed.then_some(plan.made_at).or(registration.confirmed_at);
-        for unsettled in &mut self.unsettled {
-            if unsettled.number <= plan.recovery_count && unsettled.slots.overlaps(&master.slots) {
+        registration.record_unknown_slots(plan.unknown_slots.clone(), plan.made_at);
+        for unsettled in self.unsettled.iter_mut().filter(|unsettled| unsettled.number <= plan.recovery_count) {
+            let is_of_this_master = unsettled.epoch == registration.epoch;
+            if is_of_this_master && unsettled.slots.overlaps(&master.slots) {
                 (unsettled.expected, unsettled.missing_lease_ms) = Default::default();
             }
+            if plan.settles || !is_of_this_master {
+                unsettled.slots.subtract(&master.slots);
+            }
         }
-        if plan.settles {
-            self.settle(&master.slots, plan.recovery_count);
-        }
+        self.unsettled.retain(|unsettled| !unsettled.slots.is_empty());
+        self.registrations.values_mut().for_each(|known| known.slots.subtract(&plan.unknown_slots));
         if !self.is_unsettled(&master.slots) && !master.may_have_lost_keys {
             let others = self.registrations.iter_mut().filter(|(other, _)| **other != id);
             others.for_each(|(_, other)| other.slots.subtract(&master.slots));
@@ -206,13 +226,6 @@ impl StrictState {
             self.leases_until = self.leases_until.max(trip.replied_at.plus_ms(left.lease_max_ms));
         }
         registration.read((register, slot), trip, &self.name, self.grace_ms);
-    }
-
-    fn settle(&mut self, slots: &SlotSet, recovery_count: u64) {
-        for unsettled in self.unsettled.iter_mut().filter(|unsettled| unsettled.number <= recovery_count) {
-            unsettled.slots.subtract(slots);
-        }
-        self.unsettled.retain(|unsettled| !unsettled.slots.is_empty());
     }
 
     pub(super) fn recovery_count(&self) -> u64 {
@@ -250,7 +263,8 @@ impl StrictState {
 
     /// Whether this node waits for another one's update of the register.
     pub fn is_waiting(&self, id: RegistrationId, slots: &SlotSet) -> bool {
-        self.registrations[&id].joined.is_some() || self.is_unsettled(slots)
+        let registration = &self.registrations[&id];
+        registration.joined.is_some() || registration.unknown_slots.is_some() || self.is_unsettled(slots)
     }
 
     pub fn has_register(&self) -> bool {

@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::domain::MonotonicTime;
-use crate::reclaim::{Roster, RoundTrip, SlotSet};
+use crate::reclaim::{Roster, RoundTrip, SlotPlaces, SlotSet};
 
 const GRACE_MS: u64 = 3000;
 const TICK_MS: u64 = 500;
@@ -11,6 +11,7 @@ const MAX_TTL_MS: u64 = 20_000;
 struct Facts {
     now_ms: u64,
     max_ttl_ms: u64,
+    has_leases: bool,
     ended_nodes: Vec<&'static str>,
     departure: Option<Departure>,
 }
@@ -25,7 +26,7 @@ impl GrantorNode for Facts {
     }
 
     fn longest_lease_left_ms(&self) -> u64 {
-        self.max_ttl_ms
+        if self.has_leases { self.max_ttl_ms } else { 0 }
     }
 
     fn host(&self) -> &'static str {
@@ -49,6 +50,7 @@ struct Node {
     state: StrictState,
     id: RegistrationId,
     facts: Facts,
+    closed_slots: SlotSet,
     is_paused: bool,
 }
 
@@ -56,6 +58,7 @@ struct Node {
 struct Deployment {
     fields: BTreeMap<Vec<u8>, Vec<u8>>,
     epoch: u64,
+    config_epoch: u64,
     started_at_ms: u64,
     now_ms: u64,
     nodes: BTreeMap<&'static str, Node>,
@@ -65,10 +68,15 @@ fn slots() -> SlotSet {
     SlotSet::from_iter([0])
 }
 
+fn recovery(epoch: u64) -> Recovery {
+    Recovery { epoch: epoch.to_string(), slots: slots(), ..Recovery::default() }
+}
+
 impl Deployment {
     fn with_nodes(names: &[&'static str]) -> Deployment {
         let (fields, nodes) = Default::default();
-        let mut deployment = Deployment { fields, epoch: 0, started_at_ms: 0, now_ms: 1_000_000, nodes };
+        let mut deployment =
+            Deployment { fields, epoch: 0, config_epoch: 0, started_at_ms: 0, now_ms: 1_000_000, nodes };
         names.iter().for_each(|name| deployment.start(name, MAX_TTL_MS));
         deployment.run_for(TICK_MS);
         deployment
@@ -76,10 +84,11 @@ impl Deployment {
 
     fn start(&mut self, name: &'static str, max_ttl_ms: u64) {
         let mut state = StrictState::new(name.to_owned(), GRACE_MS);
-        let facts = Facts { now_ms: self.now_ms, max_ttl_ms, ended_nodes: Vec::new(), departure: None };
-        state.on_recovery(Recovery { slots: slots(), ..Recovery::default() }, &facts);
+        let facts =
+            Facts { now_ms: self.now_ms, max_ttl_ms, has_leases: true, ended_nodes: Vec::new(), departure: None };
+        state.on_recovery(recovery(self.epoch), &facts);
         let id = state.register(&self.epoch.to_string());
-        self.nodes.insert(name, Node { state, id, facts, is_paused: false });
+        self.nodes.insert(name, Node { state, id, facts, closed_slots: SlotSet::default(), is_paused: false });
     }
 
     fn node(&mut self, name: &str) -> &mut Node {
@@ -93,7 +102,7 @@ impl Deployment {
         for node in self.nodes.values_mut() {
             (node.is_paused, node.facts.now_ms) = (false, self.now_ms);
             node.state.unregister(node.id);
-            node.state.on_recovery(Recovery { slots: slots(), ..Recovery::default() }, &node.facts);
+            node.state.on_recovery(recovery(self.epoch), &node.facts);
             node.id = node.state.register(&self.epoch.to_string());
         }
     }
@@ -108,15 +117,16 @@ impl Deployment {
     fn update_all(&mut self) {
         let now = MonotonicTime(self.now_ms * 1000);
         let trip = RoundTrip { sent_at: now, replied_at: now };
-        let master = MasterFacts {
+        let mut master = MasterFacts {
             slots: slots(),
+            places: SlotPlaces::parse(&format!("{}=0", self.config_epoch)),
             is_confirmed: true,
             seen_at: MonotonicTime(self.started_at_ms * 1000),
             clock: MasterClock { unix_ms: 1_700_000_000_000 + self.now_ms, trip },
             ..MasterFacts::default()
         };
         for node in self.nodes.values_mut().filter(|node| !node.is_paused) {
-            node.facts.now_ms = self.now_ms;
+            (node.facts.now_ms, master.closed_slots) = (self.now_ms, node.closed_slots.clone());
             let plan = node.state.plan(node.id, &master, &node.facts);
             let is_applied = plan
                 .edits
@@ -288,4 +298,52 @@ fn many_crashes_leave_a_short_field_and_damaged_fields_stop_nobody() {
     }
     deployment.run_for(TICK_MS);
     assert_eq!(deployment.permit("a"), Permit::Full);
+}
+
+#[test]
+fn a_node_that_stops_before_it_is_admitted_is_not_missed() {
+    let mut deployment = Deployment::with_nodes(&["a"]);
+    deployment.node("a").is_paused = true;
+    deployment.start("b", MAX_TTL_MS);
+    deployment.run_for(TICK_MS);
+    (deployment.node("b").facts.departure, deployment.node("b").facts.has_leases) = (Some(Departure::Left), false);
+    deployment.run_for(TICK_MS);
+    deployment.nodes.remove("b");
+    deployment.node("a").is_paused = false;
+    deployment.run_for(TICK_MS);
+    deployment.restart_master();
+    assert_eq!(deployment.wait_ms("a"), TICK_MS);
+}
+
+#[test]
+fn a_new_node_waits_for_a_slot_that_may_have_moved_unless_a_grantor_has_seen_that() {
+    for (is_seen, lease_ms) in [(true, 0), (false, MAX_TTL_MS)] {
+        let mut deployment = Deployment::with_nodes(&["a"]);
+        if is_seen {
+            deployment.config_epoch += 1;
+            deployment.run_for(TICK_MS);
+        }
+        deployment.nodes.remove("a");
+        deployment.config_epoch += u64::from(!is_seen);
+        deployment.start("b", MAX_TTL_MS);
+        deployment.node("b").facts.ended_nodes = vec!["a"];
+        assert_guard(deployment.wait_ms("b"), lease_ms);
+    }
+}
+
+#[test]
+fn an_admitted_node_grants_in_a_slot_only_when_a_grantor_has_listed_it_in_its_present_place() {
+    let mut deployment = Deployment::with_nodes(&["a"]);
+    deployment.config_epoch += 1;
+    deployment.node("a").closed_slots = slots();
+    deployment.start("b", MAX_TTL_MS);
+    deployment.run_for(GRACE_MS / 2);
+    assert_eq!(deployment.permit("b"), Permit::None);
+    deployment.node("a").closed_slots = SlotSet::default();
+    assert_eq!(deployment.wait_ms("b"), TICK_MS);
+
+    deployment.config_epoch += 1;
+    ["a", "b"].into_iter().for_each(|name| deployment.node(name).closed_slots = slots());
+    deployment.start("c", MAX_TTL_MS);
+    assert_guard(deployment.wait_ms("c"), MAX_TTL_MS);
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::reclaim::strict::{Departure, GrantorNode, Recovery};
 use lockgate_core::reclaim::{Roster, SlotSet, Unprotected};
+use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::lock_masters::KeyRange;
 use lockgate_upstream::router::Router;
 
@@ -30,7 +31,7 @@ impl Reclaimer {
     /// Stops acknowledging `LOCK.*` leases in the recovered `slots` (all of `keys` if `None`) until it is known whether they need a guard.
     pub(super) fn report_recovery(
         &self,
-        keys: &KeyRange,
+        (keys, epoch): (&KeyRange, &Epoch),
         slots: Option<SlotSet>,
         roster: &Roster,
         has_lost_hold: bool,
@@ -38,8 +39,10 @@ impl Reclaimer {
         let Some(gate) = self.store.leases().strict_gate() else { return };
         let lacks_memory = self.store.leases().usage().unprotected[Unprotected::Memory] > 0;
         let recovery = Recovery {
+            epoch: epoch.identity.epoch_name.clone(),
             is_for_moved_slots: slots.is_some(),
             slots: slots.unwrap_or_else(|| slots_of(keys)),
+            present_nodes: roster.members().map(str::to_owned).collect(),
             silent_nodes: roster.silent_nodes().map(str::to_owned).collect(),
             has_lost_leases: has_lost_hold || lacks_memory,
         };

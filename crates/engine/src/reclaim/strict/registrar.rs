@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use lockgate_config::url::Address;
 use lockgate_core::reclaim::strict::{MasterClock, MasterFacts, RegistrationId};
+use lockgate_core::reclaim::{SlotPlaces, SlotSet};
 use lockgate_store::reclaim::{MasterConnection, NotesChange};
 use lockgate_store::{KeyLayout, StoreError, StrictGate};
 use lockgate_upstream::cluster::slot::Slot;
-use lockgate_upstream::epoch::{Epoch, EpochGate, SlotTable};
+use lockgate_upstream::epoch::{Epoch, EpochGate};
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
@@ -149,8 +150,13 @@ impl Registrar<'_> {
         facts.clock = MasterClock { unix_ms: unix_ms.unwrap_or_else(|| reclaimer.clock.now_unix_ms()), trip };
         (facts.slots, facts.roster_slot) = (slots_of(&master.keys), roster_slot.map(Slot::number));
         facts.is_confirmed = reclaimer.master_confirmation.is_confirmed(&self.epoch.address);
-        facts.may_have_lost_keys =
-            self.router.cluster_state().is_some_and(|cluster| cluster.slots.read(SlotTable::may_have_lost_keys));
+        (facts.places, facts.closed_slots, facts.may_have_lost_keys) =
+            match self.router.cluster_state().zip(master.keys.node_id()) {
+                Some((cluster, id)) => {
+                    cluster.slots.read(|table| (table.places_of(id), table.closed_slots(), table.may_have_lost_keys()))
+                }
+                None => (SlotPlaces::outside_cluster(), SlotSet::default(), false),
+            };
         if !self.epoch.is_open() {
             return Ok(NextUpdate::Soon);
         }

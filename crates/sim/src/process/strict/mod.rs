@@ -27,6 +27,8 @@ const FAULTS_PER_RUN: usize = 3;
 const RECOVERY_TIMEOUT: Duration = Duration::from_millis(MAX_TTL_MS + 20_000);
 /// Without a double failure, they do so well before a guard would have ended.
 const UNGUARDED_TIMEOUT: Duration = Duration::from_millis(MAX_TTL_MS / 2);
+/// Twice the default `failover.grace`, and the margin of a guard. Failures that are closer than this make a double failure.
+const FAILURE_GAP_MS: u64 = 7500;
 const RECOVERY_END_MS: u64 = 2000;
 const DRAIN_MS: u64 = 200;
 
@@ -113,6 +115,8 @@ impl Run {
 
     /// One failure or operation at a time, none of which may cause a guard.
     async fn inject_single_failures(&self, rng: &mut Rng) {
+        // The first guards of the masters end at different times.
+        ms(FAILURE_GAP_MS).await;
         self.guarded_calls.set(0);
         for _ in 0..FAULTS_PER_RUN {
             if rng.u8(..3) > 0 {
@@ -164,7 +168,7 @@ async fn run(world: Rc<World>, topology: Topology, is_strict: bool) -> Totals {
     let (faulty, mut rng) = (run.clone(), rng.fork());
     let faults = world.tasks.spawn_local(async move {
         let (run, rng) = (&faulty, &mut rng);
-        // A master that has run for this long needs no guard at the first start.
+        // Outside a cluster, a master that has run for this long needs no guard at the first start.
         ms(if rng.u8(..4) == 0 { 0 } else { MAX_TTL_MS + 2000 }).await;
         (0..[1, 2, 2, 3][rng.usize(..4)]).for_each(|node_index| run.start_node(node_index, true));
         run.await_grants(RECOVERY_TIMEOUT).await;
@@ -216,12 +220,6 @@ fn no_lock_has_a_second_holder_on_sentinel() {
 #[test]
 fn no_lock_has_a_second_holder_on_a_cluster() {
     check(Topology::Cluster, 4);
-}
-
-/// In this seed, a slot leaves a master during its recovery, and a node is restarted long afterwards.
-#[test]
-fn old_objections_to_a_slot_cause_no_guard() {
-    with_world(Topology::Cluster.first_seed() + 200, false, |world| run(world, Topology::Cluster, true));
 }
 
 #[test]

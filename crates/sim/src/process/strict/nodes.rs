@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use super::{MAX_TTL_MS, Run};
+use super::{FAILURE_GAP_MS, MAX_TTL_MS, Run};
 use crate::process::connection::Connection;
 use crate::process::faults::{ms, stop_node};
 use lockgate_config::Config;
@@ -110,9 +110,10 @@ impl Run {
     pub async fn replace_nodes_without_failover(&self, rng: &mut Rng) {
         let running = self.running_nodes();
         if rng.u8(..4) == 0 {
+            ms(FAILURE_GAP_MS).await;
             self.apply(running[0], Fault::Kill, rng).await;
             self.start_node(running[0], running.len() == 1 || rng.bool());
-            return ms(MAX_TTL_MS + 5000).await;
+            return ms(MAX_TTL_MS + FAILURE_GAP_MS).await;
         }
         for node_index in running {
             self.apply(node_index, Fault::Stop, rng).await;

@@ -10,7 +10,7 @@ use crate::process::faults::ms;
 use crate::process::plan::PRIVATE_PREFIX;
 use crate::redis::address::{SINGLE_SERVER, ServerIndex};
 use crate::redis::cluster_view::{Flavor, OpenSlot};
-use crate::redis::deployment::cluster::{Cluster, MEMBERS, SPARE_SHARD, first_slot_of};
+use crate::redis::deployment::cluster::{Cluster, MEMBERS, SHARDS, SPARE_SHARD, first_slot_of};
 use crate::redis::deployment::sentinels::{DATA_SERVERS, SENTINELS, Sentinels};
 use crate::redis::deployment::{Deployment, TICK_MS};
 use crate::redis::net::Network;
@@ -194,13 +194,33 @@ impl Run {
         DATA_SERVERS.for_each(|server| sentinels.reconfigure(server));
     }
 
-    /// A slot may move before the failure, or after it and so during a guard.
+    /// A slot may move before the failure, during it, or after it: before the recovery, or during a guard.
     async fn fail_shard(&self, cluster: &Cluster, failure: Failure, lag_ms: u64, rng: &mut Rng) {
         let slot = SLOTS[rng.usize(..SLOTS.len())];
-        if rng.u8(..5) == 0 {
-            self.move_slot(cluster, slot, rng).await;
+        match rng.u8(..10) {
+            0 | 1 => self.move_slot(cluster, slot, rng).await,
+            2 => return self.restart_master_during_move(cluster, slot, lag_ms, rng).await,
+            _ => {}
         }
         let old = cluster.master(cluster.shard_of(slot));
+        let has_replica = cluster.shard_of(slot) != SPARE_SHARD;
+        let failure = if has_replica { failure } else { Failure::Restart { keeps_data: rng.bool() } };
+        self.fail_cluster_master(cluster, old, failure, lag_ms, rng).await;
+        if rng.u8(..3) == 0 {
+            let delay_max_ms = [1, 1000, 5000][rng.usize(..3)];
+            ms(rng.u64(..delay_max_ms)).await;
+            self.move_slot(cluster, slot, rng).await;
+        }
+    }
+
+    async fn fail_cluster_master(
+        &self,
+        cluster: &Cluster,
+        old: ServerIndex,
+        failure: Failure,
+        lag_ms: u64,
+        rng: &mut Rng,
+    ) {
         self.begin_failure(cluster, old, failure, lag_ms).await;
         ms(rng.u64(100..2000)).await;
         if !matches!(failure, Failure::Restart { .. }) {
@@ -214,25 +234,48 @@ impl Run {
         self.end_failure(cluster, old, failure, rng);
         cluster.rejoin(old);
         await_gossip(cluster).await;
-        if rng.u8(..4) == 0 {
-            self.move_slot(cluster, slot, rng).await;
-        }
     }
 
     async fn move_slot(&self, cluster: &Cluster, slot: usize, rng: &mut Rng) {
-        let shard = (cluster.shard_of(slot) + rng.usize(1..SPARE_SHARD)) % SPARE_SHARD;
+        let shard = self.begin_move(cluster, slot, rng).await;
+        self.finish_move(cluster, slot, shard, rng).await;
+    }
+
+    async fn restart_master_during_move(&self, cluster: &Cluster, slot: usize, lag_ms: u64, rng: &mut Rng) {
+        let shard = self.begin_move(cluster, slot, rng).await;
+        let master = cluster.master(if rng.bool() { shard } else { cluster.shard_of(slot) });
+        self.fail_cluster_master(cluster, master, Failure::Restart { keeps_data: false }, lag_ms, rng).await;
+        ms(rng.u64(..5000)).await;
+        self.finish_move(cluster, slot, shard, rng).await;
+    }
+
+    /// Returns the shard that imports the slot.
+    async fn begin_move(&self, cluster: &Cluster, slot: usize, rng: &mut Rng) -> usize {
+        let shard = (cluster.shard_of(slot) + rng.usize(1..SHARDS.end)) % SHARDS.end;
         let (source, target) = (cluster.master(cluster.shard_of(slot)), cluster.master(shard));
         self.trace(|| format!("---- slot {slot} moves from server {source} to {target}"));
         self.has_moved_slot.set(true);
-        cluster.set_open(target, slot, Some(OpenSlot::Importing(source)));
-        cluster.set_open(source, slot, Some(OpenSlot::Migrating(target)));
-        while let Some(key) = rng.choice(cluster.keys(source, slot)) {
-            cluster.migrate_key(source, target, &key);
-            ms(rng.u64(..4)).await;
-        }
+        migrate_keys(cluster, slot, shard, rng).await;
+        shard
+    }
+
+    async fn finish_move(&self, cluster: &Cluster, slot: usize, shard: usize, rng: &mut Rng) {
+        let source = cluster.master(cluster.shard_of(slot));
+        migrate_keys(cluster, slot, shard, rng).await;
         cluster.claim(shard, slot);
         cluster.give_up(source, slot);
+        self.trace(|| format!("---- slot {slot} has moved"));
         await_gossip(cluster).await;
+    }
+}
+
+async fn migrate_keys(cluster: &Cluster, slot: usize, shard: usize, rng: &mut Rng) {
+    let (source, target) = (cluster.master(cluster.shard_of(slot)), cluster.master(shard));
+    cluster.set_open(target, slot, Some(OpenSlot::Importing(source)));
+    cluster.set_open(source, slot, Some(OpenSlot::Migrating(target)));
+    while let Some(key) = rng.choice(cluster.keys(source, slot)) {
+        cluster.migrate_key(source, target, &key);
+        ms(rng.u64(..4)).await;
     }
 }
 

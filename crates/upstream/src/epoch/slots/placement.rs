@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use lockgate_core::reclaim::{SLOT_COUNT, SlotSet};
+use lockgate_core::reclaim::{SLOT_COUNT, SlotPlaces, SlotSet};
 
 use crate::cluster::map::{Importer, SlotMap, SlotMaster};
 use crate::epoch::MasterIdentity;
@@ -89,8 +89,26 @@ impl Placement {
     }
 
     pub fn config_epochs(&self) -> impl Iterator<Item = u64> {
-        let last_answer = |master: &SlotMaster| self.servers.get(&*master.id)?.config_epoch;
-        self.map.masters.iter().map(move |master| last_answer(master).unwrap_or(master.config_epoch))
+        self.map.masters.iter().map(|master| self.config_epoch_of(master))
+    }
+
+    fn config_epoch_of(&self, master: &SlotMaster) -> u64 {
+        self.servers.get(&*master.id).and_then(|server| server.config_epoch).unwrap_or(master.config_epoch)
+    }
+
+    /// Leaves out the slots whose importer has never answered.
+    pub fn places_of(&self, id: &str) -> SlotPlaces {
+        let mut places = SlotPlaces::default();
+        let Some(master) = self.map.masters.iter().find(|master| *master.id == *id) else { return places };
+        let (config_epoch, mut steady) = (self.config_epoch_of(master), master.slots.clone());
+        for (slot, importer) in self.importers.iter().filter(|(slot, _)| master.slots.contains(**slot)) {
+            steady.remove(*slot);
+            if let Some(identity) = self.identity_of(&importer.id) {
+                places.insert(config_epoch, Some(&identity.epoch_name), &SlotSet::from_iter([*slot]));
+            }
+        }
+        places.insert(config_epoch, None, &steady);
+        places
     }
 
     /// Whether `poll` shows a move, and lacks the answer of one of its masters.

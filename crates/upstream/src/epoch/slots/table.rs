@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use lockgate_config::url::Address;
-use lockgate_core::reclaim::{Objections, SlotScope, SlotSet};
+use lockgate_core::reclaim::{Objections, SlotPlaces, SlotScope, SlotSet};
 
 use super::placement::{Change, Placement, Poll};
 use crate::cluster::map::Importer;
@@ -99,6 +99,18 @@ impl SlotTable {
     /// The masters' config epochs, as of the last poll that has been applied.
     pub fn config_epochs(&self) -> Vec<u64> {
         self.placement.config_epochs().collect()
+    }
+
+    /// The slots of the master with this ID, as of the last poll that has been applied.
+    pub fn places_of(&self, id: &str) -> SlotPlaces {
+        self.placement.places_of(id)
+    }
+
+    /// The slots whose state is [`SlotState::Closed`].
+    pub fn closed_slots(&self) -> SlotSet {
+        let mut closed: SlotSet = self.asked.keys().copied().collect();
+        [&self.closed, &self.unrecovered].into_iter().for_each(|slots| closed.extend_from(slots));
+        closed
     }
 
     pub fn is_owner(&self, slot: u16, address: &Address) -> bool {

@@ -1,10 +1,13 @@
 //! Decides a node's next update of one register.
 
+mod joining;
+mod slots;
+
+use self::slots::unknown_slots;
 use super::plan::{Departure, GrantorNode, MasterFacts, Plan};
 use super::register::{Grantor, Register, Standing};
 use super::registration::{Observed, Registration};
 use super::state::{RegistrationId, StrictState, Unsettled};
-use crate::domain::MonotonicTime;
 use crate::reclaim::roster::RosterEdit;
 use crate::reclaim::slot_set::SlotSet;
 
@@ -37,7 +40,8 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         node: &'a N,
     ) -> Self {
         let (guards, recovery_count) = (state.guards.clone(), state.recovery_count());
-        let plan = Plan { guards, made_at: node.now(), recovery_count, ..Plan::default() };
+        let unknown_slots = unknown_slots(state, registration, master, node);
+        let plan = Plan { guards, unknown_slots, made_at: node.now(), recovery_count, ..Plan::default() };
         Planner { state, registration, register, master, node, plan }
     }
 
@@ -48,6 +52,9 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         }
         let own = self.register.grantor(self.state.name());
         let standing = if self.is_grantor(own.as_ref()) { self.serve(own.as_ref()) } else { self.join() };
+        if standing == Standing::Joining && self.plan.departure.is_some() && self.node.longest_lease_left_ms() == 0 {
+            return self.withdraw(own.is_some());
+        }
         let guards = self.plan.guards.to_stored(&self.register.guards(), self.master.clock);
         let has_new_guards = guards != self.register.guards();
         if has_new_guards {
@@ -57,8 +64,10 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         let refresh_at = self.registration.refreshed_at.map(|at| at.plus_ms(self.state.refresh_interval_ms() / 2));
         self.plan.concerns_peers = has_new_guards || (is_changed && standing != Standing::Admitted);
         // A node that has just been admitted has no permit until its first refresh.
-        let is_needed =
-            is_changed || self.plan.settles || self.registration.joined.is_some() != (standing == Standing::Joining);
+        let is_needed = is_changed
+            || self.plan.settles
+            || self.registration.joined.is_some() != (standing == Standing::Joining)
+            || (standing != Standing::Joining && self.has_new_slots());
         if !is_needed && self.plan.edits.is_empty() && refresh_at.is_some_and(|at| self.node.now() < at) {
             return Plan { departure: self.plan.departure, ..Plan::default() };
         }
@@ -119,10 +128,12 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         if is_new && (awaits_unlisted || awaits_listed || !self.master.is_confirmed) {
             return Standing::Admitted;
         }
+        self.guard_unknown_slots(&self.overdue_slots());
         if is_new {
             undecided.iter().for_each(|unsettled| self.plan.guards.extend_to(&unsettled.slots));
             self.settle();
         }
+        self.list_settled_slots(false);
         self.plan.departure = self.node.departure();
         match self.plan.departure {
             // Another node may have taken over the leases already.
@@ -140,6 +151,9 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
     fn list_expected_nodes(&mut self, undecided: &[&Unsettled]) -> bool {
         let mut expected = self.registration.unlisted.clone();
         expected.extend(undecided.iter().flat_map(|unsettled| unsettled.expected.clone()));
+        let gained = self.master.slots.without(&self.registration.slots);
+        let sources = self.state.registrations.values().filter(|other| other.register.is_some());
+        expected.extend(sources.filter(|other| other.slots.overlaps(&gained)).flat_map(Registration::known_grantors));
         expected.retain(|node, _| !self.registration.others.contains_key(node) && !self.node.has_taken_over(node));
         for (node, grantor) in &expected {
             self.set(node, Some(&Grantor { standing: Standing::Expected, ..grantor.clone() }));
@@ -189,7 +203,6 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         if self.register.is_settled() {
             return;
         }
-        self.plan.edits.push(self.register.set_settled(self.state.name()));
         let is_edited = |edits: &[RosterEdit], edit: &RosterEdit| edits.iter().any(|other| other.field == edit.field);
         for node in self.register.outdated_nodes().filter(|node| *node != self.state.name()) {
             let removal = self.register.set_grantor(node, None);
@@ -199,70 +212,11 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         }
     }
 
-    /// Waits to be admitted. If no grantor is left to do that, this node becomes the first.
-    fn join(&mut self) -> Standing {
-        if let Some(departure) = self.node.departure() {
-            self.plan.departure = Some(departure);
-            return Standing::Joining;
-        }
-        let is_grantor =
-            |observed: &Observed| matches!(observed.grantor.standing, Standing::Admitted | Standing::Expected);
-        let grantors: Vec<_> = self.registration.others.iter().filter(|(_, observed)| is_grantor(observed)).collect();
-        let has_ended = |(node, observed): &(&String, &Observed)| self.node.has_ended(node, &observed.grantor.host);
-        let are_all_gone =
-            grantors.iter().all(|grantor| grantor.1.is_unchanged_for(self.state.grace_ms) || has_ended(grantor));
-        let unknown_leases_ms = self.unknown_leases_ms();
-        if !self.master.is_confirmed || !are_all_gone || (unknown_leases_ms > 0 && self.may_get_informed_node()) {
-            return Standing::Joining;
-        }
-        // A silent grantor may only be paused, and would recover the next master without knowing this node. That is ruled out if it knows a
-        // grantor that has ended, or once it has been out of touch for its longest lease.
-        let is_ended_grantor =
-            |grantor: &(&String, &Observed)| grantor.1.grantor.standing == Standing::Admitted && has_ended(grantor);
-        let needs_guard = !self.register.is_settled() || !grantors.iter().any(is_ended_grantor);
-        let lease_max_ms = grantors.iter().map(|(_, observed)| observed.grantor.lease_max_ms).max().unwrap_or(0);
-        grantors.iter().for_each(|(node, _)| self.set(node, None));
-        self.list_expected_nodes(&[]);
-        let slots = &self.master.slots;
-        self.begin_guard(lease_max_ms, &if needs_guard { slots.clone() } else { SlotSet::default() });
-        self.begin_guard(unknown_leases_ms, slots);
-        if !self.register.is_settled() && !self.registration.has_been_settled {
-            self.plan.guards.extend_to(slots);
-        }
-        self.settle();
-        // Of two nodes that both find no grantor, only one becomes the first.
-        if self.register.is_settled() {
-            self.plan.edits.push(self.register.set_settled(self.state.name()));
-        }
-        Standing::Admitted
-    }
-
-    /// How much longer leases from before the master's epoch can last, if they belong to nodes that this one does not know.
-    fn unknown_leases_ms(&self) -> u64 {
-        if self.registration.has_been_settled {
-            return 0;
-        }
-        let MasterFacts { seen_at, age_when_seen_ms, was_promoted, clock, .. } = *self.master;
-        let roster = self.register.roster();
-        let by_server_ms = age_when_seen_ms + self.node.now().micros_since(seen_at) / 1000;
-        let by_roster_ms = roster.first_round_at_s().map_or(0, |at_s| clock.unix_ms.saturating_sub((at_s + 1) * 1000));
-        // The nodes may have come back to a master that has been running all along.
-        let has_failed_over = roster.round_state().first_fence > 0;
-        let age_ms = if has_failed_over { by_roster_ms } else { by_roster_ms.max(by_server_ms) };
-        let known = self.unsettled().flat_map(|unsettled| {
+    /// The longest lease of this node, and of any that the register or a recovery shows.
+    fn longest_lease_ms(&self) -> u64 {
+        let of_recoveries = self.unsettled().flat_map(|unsettled| {
             unsettled.expected.values().map(|grantor| grantor.lease_max_ms).chain([unsettled.missing_lease_ms])
         });
-        let lease_max_ms =
-            known.fold(self.state.lease_max_ms(self.node).max(self.register.longest_lease_ms()), u64::max);
-        let margin_ms = if was_promoted || has_failed_over { self.state.grace_ms } else { 0 };
-        (lease_max_ms + margin_ms).saturating_sub(age_ms)
-    }
-
-    /// Whether a node that has recovered the master with this one has yet to register. It may know the earlier grantors.
-    fn may_get_informed_node(&self) -> bool {
-        let is_overdue = |(at, _): (MonotonicTime, u64)| at.plus_ms(self.state.grace_ms) <= self.node.now();
-        let mut members = self.register.roster().members().filter(|node| *node != self.state.name());
-        !self.registration.joined.is_some_and(is_overdue)
-            && members.any(|node| !self.registration.others.contains_key(node))
+        of_recoveries.fold(self.state.lease_max_ms(self.node).max(self.register.longest_lease_ms()), u64::max)
     }
 }

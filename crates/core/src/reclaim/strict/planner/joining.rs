@@ -1,0 +1,80 @@
+//! The plan of a node that is no grantor yet.
+
+use super::Planner;
+use crate::domain::MonotonicTime;
+use crate::reclaim::slot_set::SlotSet;
+use crate::reclaim::strict::plan::{GrantorNode, MasterFacts, Plan};
+use crate::reclaim::strict::register::Standing;
+use crate::reclaim::strict::registration::Observed;
+
+impl<N: GrantorNode> Planner<'_, N> {
+    /// Waits to be admitted. If no grantor is left to do that, this node becomes the first.
+    pub(super) fn join(&mut self) -> Standing {
+        if let Some(departure) = self.node.departure() {
+            self.plan.departure = Some(departure);
+            return Standing::Joining;
+        }
+        let is_grantor =
+            |observed: &Observed| matches!(observed.grantor.standing, Standing::Admitted | Standing::Expected);
+        let grantors: Vec<_> = self.registration.others.iter().filter(|(_, observed)| is_grantor(observed)).collect();
+        let has_ended = |(node, observed): &(&String, &Observed)| self.node.has_ended(node, &observed.grantor.host);
+        let are_all_gone =
+            grantors.iter().all(|grantor| grantor.1.is_unchanged_for(self.state.grace_ms) || has_ended(grantor));
+        let unknown_leases_ms = self.unknown_leases_ms();
+        if !self.master.is_confirmed || !are_all_gone || (unknown_leases_ms > 0 && self.may_get_informed_node()) {
+            return Standing::Joining;
+        }
+        // A silent grantor may only be paused, and would recover the next master without knowing this node. That is ruled out if it knows a
+        // grantor that has ended, or once it has been out of touch for its longest lease.
+        let is_ended_grantor =
+            |grantor: &(&String, &Observed)| grantor.1.grantor.standing == Standing::Admitted && has_ended(grantor);
+        let needs_guard = !self.register.is_settled() || !grantors.iter().any(is_ended_grantor);
+        let lease_max_ms = grantors.iter().map(|(_, observed)| observed.grantor.lease_max_ms).max().unwrap_or(0);
+        grantors.iter().for_each(|(node, _)| self.set(node, None));
+        self.list_expected_nodes(&[]);
+        let slots = &self.master.slots;
+        self.begin_guard(lease_max_ms, &if needs_guard { slots.clone() } else { SlotSet::default() });
+        self.begin_guard(unknown_leases_ms, slots);
+        if self.registration.has_been_settled() {
+            self.guard_unknown_slots(&self.plan.unknown_slots.clone());
+        } else {
+            self.plan.guards.extend_to(slots);
+            self.plan.unknown_slots = SlotSet::default();
+        }
+        self.settle();
+        // Of two nodes that both find no grantor, only one becomes the first.
+        self.list_settled_slots(true);
+        Standing::Admitted
+    }
+
+    /// How much longer leases from before the master's epoch can last, if they belong to nodes that this one does not know.
+    fn unknown_leases_ms(&self) -> u64 {
+        if self.registration.has_been_settled() {
+            return 0;
+        }
+        let MasterFacts { seen_at, age_when_seen_ms, was_promoted, clock, roster_slot, .. } = *self.master;
+        let roster = self.register.roster();
+        let by_server_ms = age_when_seen_ms + self.node.now().micros_since(seen_at) / 1000;
+        let by_roster_ms = roster.first_round_at_s().map_or(0, |at_s| clock.unix_ms.saturating_sub((at_s + 1) * 1000));
+        // The server's age says nothing if the nodes may have come back to a master that has been running all along, or if a slot may have
+        // come from another master.
+        let may_have_other_data = roster.round_state().first_fence > 0 || roster_slot.is_some();
+        let age_ms = if may_have_other_data { by_roster_ms } else { by_roster_ms.max(by_server_ms) };
+        let margin_ms = if was_promoted || may_have_other_data { self.state.grace_ms } else { 0 };
+        (self.longest_lease_ms() + margin_ms).saturating_sub(age_ms)
+    }
+
+    /// Whether a node that has recovered the master with this one has yet to register. It may know the earlier grantors.
+    fn may_get_informed_node(&self) -> bool {
+        let is_overdue = |(at, _): (MonotonicTime, u64)| at.plus_ms(self.state.grace_ms) <= self.node.now();
+        let mut members = self.register.roster().members().filter(|node| *node != self.state.name());
+        !self.registration.joined.is_some_and(is_overdue)
+            && members.any(|node| !self.registration.others.contains_key(node))
+    }
+
+    /// Removes the entry of a node that stops before it is admitted. A grantor would admit it later, and then miss it.
+    pub(super) fn withdraw(self, is_listed: bool) -> Plan {
+        let edits = is_listed.then(|| self.register.set_grantor(self.state.name(), None)).into_iter().collect();
+        Plan { edits, departure: self.plan.departure, ..Plan::default() }
+    }
+}
