@@ -122,17 +122,28 @@ fn a_rolling_update_and_a_cluster_failover_begin_no_guard() {
 }
 
 fn assert_guard_after_a_move_off_a_failed_master(key: &str) {
-    let mut deployment = start(Topology::Cluster, &format!("{LONG_GUARD}{GRACE}"));
-    deployment.upstream.stop_replication();
-    assert!(deployment.client(0).run(&format!("LOCK.ACQUIRE {key} ann TTL 600000")).int() > 0);
-    deployment.nodes.iter_mut().for_each(Lockgate::kill);
-    deployment.upstream.fail(Failure::Takeover);
+    const LEASE: Duration = Duration::from_secs(8);
+    let config = format!("failover.strict = true\nmax_ttl = '{}s'\ndefault_ttl = '1s'\n{GRACE}", LEASE.as_secs());
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Cluster), 1, &config);
+    let await_grant = |deployment: &Deployment, key: &str| {
+        let mut client = deployment.client(0);
+        poll_until(FAILOVER_TIMEOUT, || ask_until_decided(&mut client, key).ok()).expect("the guard ends");
+    };
+    if key != KEY_IN_FIRST_SLOT {
+        // The later move then leaves the roster where it is.
+        deployment.upstream.cluster().move_slot(KEY_IN_FIRST_SLOT, HEALTHY, MoveKind::KeyByKey);
+    }
+    // After that, the masters are too old to get a guard as new servers.
+    KEY_OF_EACH_SHARD.into_iter().for_each(|key| await_grant(&deployment, key));
+    let sent_at = Instant::now();
+    assert!(deployment.client(0).run(&format!("LOCK.ACQUIRE {key} ann TTL {}", LEASE.as_millis())).int() > 0);
+    deployment.nodes[0].kill();
+    deployment.upstream.fail(Failure::EmptyRestart);
     deployment.upstream.repair();
     deployment.upstream.cluster().move_slot(key, HEALTHY, MoveKind::KeyByKey);
-    (0..2).for_each(|node| deployment.restart_node(node));
-    for mut client in deployment.clients() {
-        ask_until_decided(&mut client, key).unwrap_err();
-    }
+    deployment.restart_node(0);
+    await_grant(&deployment, key);
+    assert!(sent_at.elapsed() >= LEASE, "a second holder after {:?}", sent_at.elapsed());
 }
 
 #[test]
