@@ -1,9 +1,12 @@
 """Runs the hot paths with Lockgate and Redis under callgrind."""
 
+import functools
 import itertools
 import re
 import shutil
 import subprocess
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 from data_figures import nodes
@@ -17,9 +20,10 @@ from . import paths
 Counts = dict[str, dict[str, int]]
 
 WARM_UP_ROUNDS = 20
+IDLE_S = 4
 # The names of their profiles. The count for Lockgate is the sum over the nodes.
 NODES = ("Lockgate", "Peer")
-# Periodic work would count as much more often as the machine is slower, so it is made rare, or left out.
+# Periodic work would count as much more often as the machine is slower, so it is made rare or left out, and the rest is subtracted.
 QUIET_LOCKGATE = "admin = 'off'\nnodes.heartbeat = '1m'\nnodes.timeout = '5m'\n"
 # Callgrind toggles the count at each of these, so none may call another.
 PERIODIC_FUNCTIONS = ("*LockService>::run_task::{{closure}}", "*ClusterState::apply_views")
@@ -50,6 +54,16 @@ def take_total(folder: Path, process: str, copy: Path | None) -> int:
         shutil.copy(dump, copy)
     dump.unlink()
     return int(found[1])
+
+
+def _measure(folder: Path, targets: dict[str, servers.Target], work: Callable[[], object], copy: Path | None) -> tuple[dict[str, int], float]:
+    """Returns the instructions of each process during `work`, and the seconds in which they were counted."""
+    control("zero", targets)
+    began = time.monotonic()
+    work()
+    control("dump", targets)
+    seconds = time.monotonic() - began
+    return {process: take_total(folder, process, copy and copy.with_name(f"{process} {copy.name}")) for process in targets}, seconds
 
 
 def _start(field: servers.Field, setup: paths.Setup) -> tuple[servers.Target, list[servers.Target]]:
@@ -85,16 +99,20 @@ def _run_on(binary: Path, setup: paths.Setup, selected: list[paths.HotPath], pro
     with servers.Field(binary) as field:
         redis, started = _start(field, setup)
         targets = {**dict(zip(NODES, started, strict=False)), "Redis": redis}
+        idle_rates: dict[str, float] = {}
         for path in selected:
             clients: list[Client] = []
             run_round = path.connect(started, clients)
             for number in range(WARM_UP_ROUNDS):
                 run_round(number)
-            control("zero", targets)
-            requests = sum(run_round(WARM_UP_ROUNDS + number) for number in range(path.rounds))
-            control("dump", targets)
-            totals = {process: take_total(field.folder, process, profiles and profiles / f"{process} {path.name}") for process in targets}
-            counts[path.name] = {"Lockgate": sum(totals.get(name, 0) for name in NODES) // requests, "Redis": totals["Redis"] // requests}
+            requests: list[int] = []
+            rounds = map(run_round, range(WARM_UP_ROUNDS, WARM_UP_ROUNDS + path.rounds))
+            totals, seconds = _measure(field.folder, targets, functools.partial(requests.extend, rounds), profiles and profiles / path.name)
+            if not idle_rates:
+                idle, idle_seconds = _measure(field.folder, targets, functools.partial(time.sleep, IDLE_S), None)
+                idle_rates = {process: total / idle_seconds for process, total in idle.items()}
+            each = {process: int((total - idle_rates[process] * seconds) / sum(requests)) for process, total in totals.items()}
+            counts[path.name] = {"Lockgate": sum(each.get(name, 0) for name in NODES), "Redis": each["Redis"]}
             for client in clients:
                 client.close()
     return counts
