@@ -71,13 +71,14 @@ if value then
     Queue.register(lock, best, own)
     return {'held', value, redis.call('PTTL', lock.key), Queue.call_of(best)}
   end
-  if action == 'confirm' then
-    -- The claim is left to expire. If it were taken back, a node for which the lock is not frozen would make it again at once.
+  -- While this node has a waiter, a claim is left to expire. If it were taken back, a node for which the lock is not frozen would make it
+  -- again at once.
+  if lock.is_frozen and (action == 'confirm' or best and (require('lib.value').parse(value) or {}).is_claim) then
     local Grant = require('lib.grant')
-    if not Grant.is_allowed(nil, nil, lock.is_frozen) then
-      Queue.register(lock, best, own)
-      return {'held', Grant.FROZEN_VALUE, Grant.FROZEN_LEASE_MS, Queue.call_of(best)}
-    end
+    Queue.register(lock, best, own)
+    return {'held', Grant.FROZEN_VALUE, Grant.FROZEN_LEASE_MS, Queue.call_of(best)}
+  end
+  if action == 'confirm' then
     if Queue.call_of(best) == confirmed_call then best = second end
     return confirm(best, own)
   end

@@ -222,6 +222,12 @@ fn no_lock_has_a_second_holder_on_a_cluster() {
     check(Topology::Cluster, 4);
 }
 
+/// In this seed, a guard ends later on the node of a counted waiter than on the node that offers it the lock.
+#[test]
+fn nodes_that_disagree_about_a_guard_do_not_pass_a_lock_back_and_forth() {
+    with_world(Topology::Cluster.first_seed() + 73_000_597, false, |world| run(world, Topology::Cluster, true));
+}
+
 #[test]
 fn without_the_setting_the_same_faults_give_second_holders() {
     for topology in Topology::ALL {
