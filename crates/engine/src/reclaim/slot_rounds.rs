@@ -77,7 +77,7 @@ impl<'a> SlotRounds<'a> {
         let (mut connection, mut retry, mut has_dropped_round) = (None, None::<Retry>, false);
         loop {
             let is_retry = retry.as_ref().is_some_and(|retry| retry.due_at <= Instant::now());
-            let epoch = gate.epochs_at(address).into_iter().find(|epoch| epoch.is_open());
+            let epoch = gate.open_epoch_at(address);
             if let Some((master, epoch)) = master_at(router, address).zip(epoch) {
                 let (is_announced, wanted) = cluster.slots.update(|table| {
                     is_retry.then(|| table.retry_deferred(address));

@@ -308,11 +308,14 @@ impl Caller for LinkCaller {
             return None;
         }
         let (node, pool) = pool_for_key(&**cluster, &pool, key)?;
-        if self.pinned_epochs_left.is_some_and(|count| !node.has_open_epoch() || Some(count) != epochs_left(&links)) {
+        let link = node.shared.pick_link(&pool).ok()?;
+        let is_still_admitted = |count| {
+            Some(count) == epochs_left(&links) && node.open_epoch().is_some_and(|epoch| link.require_epoch(&epoch))
+        };
+        if !self.pinned_epochs_left.is_none_or(is_still_admitted) {
             return None;
         }
-        let pinned_link = Some(node.shared.pick_link(&pool).ok()?);
-        Some(LinkCaller { pinned_link, ..LinkCaller::new(CallTarget::Fixed(node, pool)) })
+        Some(LinkCaller { pinned_link: Some(link), ..LinkCaller::new(CallTarget::Fixed(node, pool)) })
     }
 
     fn pin_to_link(&self) -> Self {

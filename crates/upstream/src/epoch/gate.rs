@@ -122,8 +122,12 @@ impl EpochGate {
         self.epochs.lock().iter().filter(|epoch| epoch.address == *address).cloned().collect()
     }
 
+    pub fn open_epoch_at(&self, address: &Address) -> Option<Arc<Epoch>> {
+        self.epochs.lock().iter().find(|epoch| epoch.address == *address && epoch.is_open()).cloned()
+    }
+
     pub fn is_open_at(&self, address: &Address) -> bool {
-        self.epochs.lock().iter().any(|epoch| epoch.address == *address && epoch.is_open())
+        self.open_epoch_at(address).is_some()
     }
 
     #[inline]

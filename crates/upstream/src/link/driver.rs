@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::sink::{ReplyLoss, ReplySink};
 use super::{BACKLOG_MAX_BYTES, Link, LinkStage};
 use crate::connect::{ConnectError, ConnectResult, ConnectedLink};
+use crate::links::MASTER_CHANGED_MESSAGE;
 use crate::transport::budget::yield_to_other_tasks;
 use crate::transport::socket::{Reader, Writer};
 use crate::wire::may_contain_readonly_error;
@@ -35,12 +36,16 @@ impl Link {
         let on_panic = |Panicked| Err(ConnectError::Unreachable(LINK_PANIC_MESSAGE.into()));
         let connected = catch_panic(connected).await.unwrap_or_else(on_panic);
         let connected = connected.map_err(|error| self.fail_connect(error)).ok()?;
+        self.server_run_id.replace(connected.run_id);
+        self.opened_in.get_or_init(|| (connected.identity.epoch_name, Instant::now()));
+        if self.required_epoch.take().is_some_and(|epoch| !self.leads_to(&epoch)) {
+            self.fail_connect(ConnectError::Unreachable(MASTER_CHANGED_MESSAGE.into()));
+            return None;
+        }
         self.stage.set(LinkStage::Open);
         self.connect_finished.notify_waiters();
         self.opened_while_busy.set(connected.is_server_busy);
         self.client_id.set(connected.client_id);
-        self.server_run_id.replace(connected.run_id);
-        self.opened_in.get_or_init(|| (connected.identity.epoch_name, Instant::now()));
         self.kill_handle.replace(connected.kill_handle);
         self.may_stall_pipelines.set(connected.may_stall_pipelines);
         let ConnectedLink { reader, writer, requires_master, .. } = connected;

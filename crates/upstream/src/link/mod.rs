@@ -170,6 +170,8 @@ pub struct Link {
     pub(crate) server_run_id: RefCell<Option<Rc<[u8]>>>,
     /// The name of the epoch that the handshake has read, if any, and when the link opened.
     opened_in: OnceCell<(String, Instant)>,
+    /// The epoch that has admitted a request which waits for the handshake.
+    required_epoch: Cell<Option<Arc<Epoch>>>,
 }
 
 impl Link {
@@ -347,6 +349,17 @@ impl Link {
         let is_later_epoch =
             |(name, opened_at): &(String, Instant)| *opened_at >= epoch.seen_at && epoch.identity.is_other_epoch(name);
         is_same_run && !self.opened_in.get().is_some_and(is_later_epoch)
+    }
+
+    /// Whether the link may carry a request that `epoch` has admitted. One that is still connecting sends nothing if it reaches another epoch.
+    pub(crate) fn require_epoch(&self, epoch: &Arc<Epoch>) -> bool {
+        if self.opened_in.get().is_some() {
+            return self.leads_to(epoch);
+        }
+        let required = self.required_epoch.take().unwrap_or_else(|| epoch.clone());
+        let is_same = Arc::ptr_eq(&required, epoch);
+        self.required_epoch.set(Some(required));
+        is_same
     }
 
     /// Makes `request` the link's next request, to be sent later. `is_new` is `false` if it just came from [`Link::take_deferred`].

@@ -45,7 +45,7 @@ use crate::capabilities::Capability;
 use crate::cluster::map::SlotMap;
 use crate::cluster::state::ClusterState;
 use crate::connect::{ConnectError, ConnectResult, HandshakeMode, Identity, LinkKey, service_credentials};
-use crate::epoch::EpochGate;
+use crate::epoch::{Epoch, EpochGate};
 use crate::link::RetryPolicy;
 use crate::link::dedicated::FailoverObserver;
 use crate::link::reply_slot::CallResult;
@@ -299,10 +299,10 @@ impl ServerLinks {
         self.reachability.require_available().is_ok()
     }
 
-    /// Whether this worker has identified the cluster node in an epoch that is open.
+    /// The epoch in which this worker has identified the cluster node, if that is open.
     #[inline]
-    pub(crate) fn has_open_epoch(&self) -> bool {
-        self.shared.epoch.borrow().as_ref().is_some_and(|epoch| epoch.is_open())
+    pub(crate) fn open_epoch(&self) -> Option<Arc<Epoch>> {
+        self.shared.epoch.borrow().as_ref().filter(|epoch| epoch.is_open()).cloned()
     }
 
     /// If the upstream is unavailable, returns the reason and whether `user` was last allowed to run `INFO`.

@@ -50,7 +50,7 @@ pub async fn keep_registered(reclaimer: &Reclaimer, router: &Rc<Router>, epochs:
     let Some(gate) = reclaimer.store.leases().strict_gate() else { return std::future::pending().await };
     let mut decisions = epochs.watch_decisions();
     loop {
-        let Some(epoch) = epochs.epochs_at(address).into_iter().find(|epoch| epoch.is_open()) else {
+        let Some(epoch) = epochs.open_epoch_at(address) else {
             decisions.changed().await;
             continue;
         };

@@ -228,6 +228,12 @@ fn nodes_that_disagree_about_a_guard_do_not_pass_a_lock_back_and_forth() {
     with_world(Topology::Cluster.first_seed() + 73_000_597, false, |world| run(world, Topology::Cluster, true));
 }
 
+/// In this seed, a node that is slow to poll the cluster has a script waiting when its link reaches the restarted master.
+#[test]
+fn a_script_of_the_former_epoch_does_not_raise_the_counter_during_a_recovery() {
+    with_world(Topology::Cluster.first_seed() + 73_001_385, false, |world| run(world, Topology::Cluster, true));
+}
+
 #[test]
 fn without_the_setting_the_same_faults_give_second_holders() {
     for topology in Topology::ALL {

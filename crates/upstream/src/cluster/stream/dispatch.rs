@@ -70,13 +70,14 @@ impl ClusterStream {
                     }
                     Checks::Always => false,
                 })
-                .and_then(|slot| self.pipeline_for_slot(state, slot))
-                .filter(|at| checks == Checks::Never || state.pipelines[*at].node.links.has_open_epoch());
-            if pipeline.is_none_or(|pipeline| {
-                state.pipelines[pipeline]
-                    .buffer_request(Some(part_id), &rest[..length], self.dedicated_links.as_ref())
-                    .is_err()
-            }) {
+                .and_then(|slot| self.pipeline_for_slot(state, slot));
+            let is_buffered = pipeline.is_some_and(|at| {
+                let (pipeline, dedicated) = (&mut state.pipelines[at], self.dedicated_links.as_ref());
+                let epoch = if checks == Checks::Never { None } else { pipeline.node.links.open_epoch() };
+                (checks == Checks::Never || epoch.is_some())
+                    && pipeline.buffer_request(Some(part_id), &rest[..length], dedicated, epoch.as_ref()).is_ok()
+            });
+            if !is_buffered {
                 self.send_command(state, command_seq);
                 self.update_routes(state);
             }
@@ -141,9 +142,9 @@ impl ClusterStream {
             }
             _ => GateDecision::Send,
         };
-        let probe = match decision {
-            GateDecision::Send => None,
-            GateDecision::SendAfter(probe) => Some(probe),
+        let (epoch, probe) = match decision {
+            GateDecision::Send => (None, None),
+            GateDecision::SendIn(epoch, probe) => (Some(epoch), probe),
             GateDecision::Held => return,
         };
         let can_skip =
@@ -158,14 +159,16 @@ impl ClusterStream {
                 let at = self.pipeline_for_node(state, node);
                 let Some((_, request)) = state.queue.pending_request(part_id) else { return };
                 let (pipeline, dedicated) = (&mut state.pipelines[at], self.dedicated_links.as_ref());
-                let framing = state.queue.framing_of(part_id);
+                let (framing, epoch) = (state.queue.framing_of(part_id), epoch.as_ref());
                 // Each of these two commands cancels the other.
                 let prefix = ask_target.map(|_| ASKING_COMMAND).or(framing.is_untracked.then_some(CACHING_NO_COMMAND));
                 let mut discarded = prefix.into_iter().chain(std::iter::repeat_n(&[][..], framing.discarded_replies));
                 probe
                     .map_or(Ok(()), |probe| pipeline.send_probe(probe, dedicated))
-                    .and_then(|()| discarded.try_for_each(|bytes| pipeline.buffer_request(None, bytes, dedicated)))
-                    .and_then(|()| pipeline.buffer_request(Some(part_id), request, dedicated))
+                    .and_then(|()| {
+                        discarded.try_for_each(|bytes| pipeline.buffer_request(None, bytes, dedicated, epoch))
+                    })
+                    .and_then(|()| pipeline.buffer_request(Some(part_id), request, dedicated, epoch))
             }
         };
         if let Err(why) = staged {

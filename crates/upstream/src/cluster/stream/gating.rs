@@ -1,6 +1,7 @@
 //! Sends a command on a lock only to a master whose epoch is open, and for which its slot is open.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use super::queue::SubrequestId;
 use super::retry::REDIRECT_TIMEOUT;
@@ -9,15 +10,15 @@ use super::{ClusterStream, StreamState};
 use crate::cluster::move_probe::MoveProbe;
 use crate::cluster::nodes::ClusterNode;
 use crate::cluster::slot::Slot;
-use crate::epoch::SlotState;
+use crate::epoch::{Epoch, SlotState};
 use crate::link::ReplyLoss;
 use crate::links::MASTER_CHANGED_MESSAGE;
 
 /// What becomes of a request that is about to be sent.
 pub(super) enum GateDecision {
     Send,
-    /// The request goes to the owner of a moving slot, directly behind this probe.
-    SendAfter(MoveProbe),
+    /// The request goes only to the server of this epoch. In a moving slot, it goes directly behind the probe.
+    SendIn(Arc<Epoch>, Option<MoveProbe>),
     /// The request is not sent now: a retry is scheduled, or the request has failed.
     Held,
 }
@@ -42,23 +43,23 @@ impl ClusterStream {
             return GateDecision::Send;
         };
         // A master that imports its first slot has no locks to recover.
-        let is_open =
-            gate.is_open_at(&node.address) || (is_asking && !self.cluster.slot_map().has_master(&node.address));
+        let epoch = gate.open_epoch_at(&node.address);
+        let is_open = epoch.is_some() || (is_asking && !self.cluster.slot_map().has_master(&node.address));
         // After a failover a lock script has to be encoded again, with the new master's fence floor.
         let is_outdated = epochs_left.is_some_and(|count| count != gate.left_count());
         if is_open && !is_outdated {
-            match self.cluster.state.slots.state_of(slot) {
-                SlotState::Moving if is_asking && self.is_known_importer(state, slot, node) => {
+            match (self.cluster.state.slots.state_of(slot), epoch) {
+                (SlotState::Moving, _) if is_asking && self.is_known_importer(state, slot, node) => {
                     return GateDecision::Send;
                 }
                 // A redirect is a change of the slot, also if no poll has shown it yet.
                 _ if is_asking || !self.cluster.is_mapped_to(slot, node) => {}
-                SlotState::Open => return GateDecision::Send,
-                SlotState::Moving => {
+                (SlotState::Open, Some(epoch)) => return GateDecision::SendIn(epoch, None),
+                (SlotState::Moving, Some(epoch)) => {
                     let state = self.cluster.state.clone();
-                    return GateDecision::SendAfter(MoveProbe { state, slot, owner: node.address.clone() });
+                    return GateDecision::SendIn(epoch, Some(MoveProbe { state, slot, owner: node.address.clone() }));
                 }
-                SlotState::Closed => {}
+                _ => {}
             }
         }
         // A node that counts as down can still have a link that works.

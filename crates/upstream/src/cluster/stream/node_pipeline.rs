@@ -2,11 +2,14 @@
 
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use super::queue::{SubrequestId, recycle_buffer};
 use crate::cluster::move_probe::MoveProbe;
 use crate::cluster::nodes::ClusterNode;
+use crate::epoch::Epoch;
 use crate::link::{Link, PushListener, ReplySink};
+use crate::links::MASTER_CHANGED_MESSAGE;
 use crate::links::pools::LinkPool;
 use lockgate_resp::protocol::reply::ReplyScanner;
 
@@ -117,16 +120,23 @@ impl NodePipeline {
         Ok(self.link.insert(link))
     }
 
-    /// Buffers a request until [`NodePipeline::send_buffered`] is called.
+    /// Buffers a request until [`NodePipeline::send_buffered`] is called. With an `epoch`, it is sent only to that epoch's server.
     #[inline]
     pub(super) fn buffer_request(
         &mut self,
         part_id: Option<SubrequestId>,
         request: &[u8],
         dedicated: Option<&DedicatedLinkSetup>,
+        epoch: Option<&Arc<Epoch>>,
     ) -> Result<(), Rc<str>> {
         if self.unsent_requests.1 == 0 && !std::mem::take(&mut self.follows_probe) {
             self.ensure_link(dedicated)?;
+        }
+        if self.link.as_ref().zip(epoch).is_some_and(|(link, epoch)| !link.require_epoch(epoch)) {
+            // Either the link or the epoch is outdated. The node finds out about the epoch from its next poll.
+            self.send_buffered();
+            self.link.iter().for_each(|link| link.retire());
+            return Err(MASTER_CHANGED_MESSAGE.into());
         }
         self.unsent_requests.0.extend_from_slice(request);
         self.unsent_requests.1 += 1;
