@@ -461,6 +461,10 @@ impl Roster {
             .then(|| self.edit(&format!("{OBJECTIONS_FIELD_PREFIX}{node}"), objections.encode(round)))
     }
 
+    pub fn remove_objections(&self, node: &str) -> RosterEdit {
+        self.edit(&format!("{OBJECTIONS_FIELD_PREFIX}{node}"), String::new())
+    }
+
     pub(super) fn set_missed_round(&self, node: &str, missed: MissedRound) -> RosterEdit {
         self.edit(&format!("{MISSED_FIELD_PREFIX}{node}"), missed.encode())
     }

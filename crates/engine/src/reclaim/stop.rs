@@ -17,7 +17,9 @@ use lockgate_core::reclaim::strict::Departure;
 use lockgate_core::reclaim::{HeldLeases, LeaseCount, ListDetail, ListEntry, ListState, Unprotected};
 use lockgate_store::reclaim::{Access, MasterConnection, NotesChange, StoredNames};
 use lockgate_store::{StoreError, companion};
+use lockgate_upstream::cluster::state::ClusterState;
 use lockgate_upstream::epoch::EpochGate;
+use lockgate_upstream::epoch::SlotTable;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
@@ -237,7 +239,12 @@ impl OrderlyStop<'_> {
         let mut connection = MasterConnection::open(master, leases.clone()).await?;
         let (_, roster, _) = connection.update_roster(&[], NotesChange::None).await?;
         let name = self.reclaimer.peers.own_name();
-        let edits = [roster.remove_lease_counts(|node| node == name), vec![roster.remove_node(&name)]].concat();
+        let mut edits = [roster.remove_lease_counts(|node| node == name), vec![roster.remove_node(&name)]].concat();
+        // The next node would redo the slots that this one has objected to, although they are open again.
+        let is_open = |cluster: &ClusterState| !cluster.slots.read(SlotTable::has_closed);
+        edits.extend(
+            self.router.cluster_state().filter(|cluster| is_open(cluster)).map(|_| roster.remove_objections(&name)),
+        );
         connection.update_roster(&edits, NotesChange::None).await?;
         if !leases.is_empty() {
             connection.wait_for_replicas(REPLICATION_TIMEOUT).await?;

@@ -124,12 +124,13 @@ impl StrictState {
             true => !present_nodes.contains(name) && !node.has_taken_over(name),
             false => silent_nodes.contains(name),
         };
-        let mut missing: Vec<_> = expected.extract_if(.., |name, _| is_missing(name)).collect();
+        let (mut missing, expected): (Grantors, Grantors) =
+            expected.into_iter().partition(|(name, _)| is_missing(name));
         if is_for_moved_slots {
             let anywhere = self.registrations.values().flat_map(Registration::known_grantors);
             missing.extend(anywhere.filter(|(name, _)| silent_nodes.contains(name)));
         }
-        missing_lease_ms = missing.iter().map(|(_, grantor)| grantor.lease_max_ms).fold(missing_lease_ms, u64::max);
+        missing_lease_ms = missing.values().map(|grantor| grantor.lease_max_ms).fold(missing_lease_ms, u64::max);
         if has_lost_leases {
             missing_lease_ms = missing_lease_ms.max(self.lease_max_ms(node));
         }

@@ -3,7 +3,6 @@
 mod joining;
 mod slots;
 
-use self::slots::unknown_slots;
 use super::plan::{Departure, GrantorNode, MasterFacts, Plan};
 use super::register::{Grantor, Register, Standing};
 use super::registration::{Observed, Registration};
@@ -40,8 +39,7 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         node: &'a N,
     ) -> Self {
         let (guards, recovery_count) = (state.guards.clone(), state.recovery_count());
-        let unknown_slots = unknown_slots(state, registration, master, node);
-        let plan = Plan { guards, unknown_slots, made_at: node.now(), recovery_count, ..Plan::default() };
+        let plan = Plan { guards, made_at: node.now(), recovery_count, ..Plan::default() };
         Planner { state, registration, register, master, node, plan }
     }
 
@@ -50,6 +48,7 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         if self.unsettled().next().is_some() && !self.master.is_confirmed {
             return Plan::default();
         }
+        self.plan.unknown_slots = self.find_unknown_slots();
         let own = self.register.grantor(self.state.name());
         let standing = if self.is_grantor(own.as_ref()) { self.serve(own.as_ref()) } else { self.join() };
         if standing == Standing::Joining && self.plan.departure.is_some() && self.node.longest_lease_left_ms() == 0 {

@@ -2,27 +2,21 @@
 
 use super::Planner;
 use crate::reclaim::slot_set::SlotSet;
-use crate::reclaim::strict::plan::{GrantorNode, MasterFacts};
+use crate::reclaim::strict::plan::GrantorNode;
 use crate::reclaim::strict::register::Standing;
-use crate::reclaim::strict::registration::Registration;
-use crate::reclaim::strict::state::StrictState;
-
-/// The master's slots that this node has not followed since a grantor last decided their guards.
-pub(super) fn unknown_slots(
-    state: &StrictState,
-    registration: &Registration,
-    master: &MasterFacts,
-    node: &impl GrantorNode,
-) -> SlotSet {
-    let mut known = state.informed_slots(node);
-    // These have left another master before that one was settled.
-    let elsewhere = state.unsettled.iter().filter(|unsettled| unsettled.epoch != registration.epoch);
-    elsewhere.for_each(|unsettled| known.subtract(&unsettled.slots));
-    registration.settled_slots.iter().for_each(|settled| known.extend_from(&settled.matching(&master.places)));
-    master.slots.without(&known)
-}
 
 impl<N: GrantorNode> Planner<'_, N> {
+    /// The master's slots that this node has not followed since a grantor last decided their guards.
+    pub(super) fn find_unknown_slots(&self) -> SlotSet {
+        let Planner { state, registration, master, node, .. } = *self;
+        let mut known = state.informed_slots(node);
+        // These have left another master before that one was settled.
+        let elsewhere = state.unsettled.iter().filter(|unsettled| unsettled.epoch != registration.epoch);
+        elsewhere.for_each(|unsettled| known.subtract(&unsettled.slots));
+        registration.settled_slots.iter().for_each(|settled| known.extend_from(&settled.matching(&master.places)));
+        master.slots.without(&known)
+    }
+
     pub(super) fn has_new_slots(&self) -> bool {
         !self.master.slots.without(&self.plan.unknown_slots).without(&self.registration.slots).is_empty()
     }
