@@ -3,12 +3,14 @@
 from dataclasses import dataclass
 
 from .count import Counts
-from .paths import REFERENCE
+from .paths import HAND_OVER, REFERENCE
 
 # Periodic work and the random seeds of hash tables add about half of this.
 TOLERANCE = 0.10
 # With another compiler or Redis, the budgets are scaled by the cost of the reference path, which is less exact.
 TOLERANCE_IF_SCALED = 0.20
+# A node reads a busy key every 40 ms, so a slower machine has more reads for each hand-over. At half the speed that adds 15 %.
+EXTRA_TOLERANCE_OF_HAND_OVER = 0.15
 
 
 @dataclass(frozen=True)
@@ -31,9 +33,10 @@ class Verdict:
 def compare(counts: Counts, budgets: Counts, same_toolchain: set[str]) -> list[Verdict]:
     def verdict(path: str, process: str) -> Verdict:
         instructions, budget = counts[path][process], budgets.get(path, {}).get(process, 0)
+        extra = EXTRA_TOLERANCE_OF_HAND_OVER if path.endswith(HAND_OVER.name) else 0
         if process in same_toolchain:
-            return Verdict(path, process, instructions, budget, TOLERANCE)
+            return Verdict(path, process, instructions, budget, TOLERANCE + extra)
         scale = counts[REFERENCE.name][process] / budgets[REFERENCE.name][process]
-        return Verdict(path, process, instructions, budget * scale, TOLERANCE_IF_SCALED)
+        return Verdict(path, process, instructions, budget * scale, TOLERANCE_IF_SCALED + extra)
 
     return [verdict(path, process) for path, by_process in counts.items() for process in by_process]

@@ -134,13 +134,14 @@ def _before_get(step: Step) -> Step:
     return lambda key, token: [*step(key, token), request(b"GET", b"none")]
 
 
+HAND_OVER = HotPath("a wait and its hand-over", 150, _hand_over)
 REFERENCE = _pipelines("forwarded SET", 1, [_set()], b"data")
 ALL = [
     REFERENCE,
     _pipelines("forwarded SET", 16, [_set()], b"data"),
     *(_pipelines("SET NX and a release script", depth, [_set(b"NX"), _release_by_script]) for depth in (1, 16)),
     *(_pipelines("acquire and release", depth, [_acquire(), _release]) for depth in (1, 16)),
-    HotPath("a wait and its hand-over", 150, _hand_over),
+    HAND_OVER,
     _pipelines("pairs with a subscriber", 16, [_acquire(), _release], is_heard=True),
     _pipelines("shared acquire and release", 1, [_acquire(b"SHARED"), _release], b"shared"),
     # The first lock in a slot makes Redis run `INFO` and `CLUSTER INFO` (lua/lib/epoch.lua). In the next two paths, most locks are that.
@@ -152,6 +153,6 @@ ALL = [
         *(_pipelines("acquire with WAIT and release", depth, [_acquire(b"WAIT", LEASE), _release], b"deploy") for depth in (1, 16)),
         _pipelines("lock calls before a GET", 1, [_before_get(_acquire(b"WAIT", LEASE)), _before_get(_release)], b"deploy"),
         *map(_data, data_loads.LOADS),
-        HotPath("a wait and its hand-over", 150, _hand_over),
+        HAND_OVER,
     ]),
 ]
