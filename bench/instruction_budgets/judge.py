@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from .count import Counts
 from .paths import HAND_OVER, REFERENCE
 
-# Periodic work and the random seeds of hash tables add about half of this.
+# Uneven reads and the random seeds of hash tables add up to about half of this.
 TOLERANCE = 0.10
 # With another compiler or Redis, the budgets are scaled by the cost of the reference path, which is less exact.
 TOLERANCE_IF_SCALED = 0.20
