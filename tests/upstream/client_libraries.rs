@@ -3,6 +3,7 @@
 mod application;
 mod atlantis;
 mod docs;
+mod documented_user;
 pub mod driver;
 mod entry;
 mod run;
@@ -63,6 +64,11 @@ mod other_languages {
     #[test]
     fn tasks_share_a_connection_in_front_of_a_quorum() {
         check_libraries(UpstreamKind::Quorum);
+    }
+
+    #[test]
+    fn the_documented_user_is_enough_for_cluster_clients() {
+        super::documented_user::check_clients();
     }
 
     #[test]

@@ -6,17 +6,6 @@ const START: &str = "<!-- Generated from crates/store/src/permissions/list.rs";
 const END: &str = "<!-- End of the generated part. -->";
 const LINE_WIDTH: usize = 110;
 
-fn describe(need: Need) -> &'static str {
-    match need {
-        Need::Required => "required",
-        Need::OnCluster => "on a cluster",
-        Need::WithReplicaWait => "with `wait_replicas`",
-        Need::Optional => "optional",
-        Need::OnDemand => "add if used",
-        Need::No => "no",
-    }
-}
-
 fn rule_block(user: fn(&Permission) -> Need) -> String {
     let mut lines = vec!["~<lock keys>".to_owned()];
     for rule in usual_rules(user) {
@@ -31,16 +20,31 @@ fn rule_block(user: fn(&Permission) -> Need) -> String {
 fn table_row(permission: &Permission) -> String {
     let rules: Vec<String> = permission.rules.iter().map(|rule| rule.text.replace('|', "\\|")).collect();
     let Permission { url_user, client_user, purpose, cost, .. } = permission;
-    format!("| `{}` | {} | {} | {purpose} | {cost} |\n", rules.join(" "), describe(*url_user), describe(*client_user))
+    let users = match (*url_user != Need::No, *client_user != Need::No) {
+        (true, true) => "both",
+        (true, false) => "URL",
+        (false, _) => "client",
+    };
+    format!("| `{}` | {users} | {purpose} | {cost} |\n", rules.join(" "))
+}
+
+/// The permissions that one user needs so, and the other no more.
+fn table(needs: &[Need]) -> String {
+    let has_need = |permission: &&Permission| {
+        [permission.url_user, permission.client_user].iter().all(|need| *need == Need::No || needs.contains(need))
+    };
+    let rows: String = PERMISSIONS.iter().filter(has_need).map(table_row).collect();
+    format!("| Rules | User | For | Without them |\n|---|---|---|---|\n{rows}")
 }
 
 fn generated_part() -> String {
     format!(
-        "\nThe URL's user:\n\n{}\n\nA client's user:\n\n{}\n\nBoth sets include the optional rules and those for a cluster. Add the rest of this table if you need it.\n\n\
-         | Rules | URL's user | Client's user | For | Without them |\n|---|---|---|---|---|\n{}\n",
+        "\nThe URL's user:\n\n{}\n\nA client's user:\n\n{}\n\nAdd these if you use the feature:\n\n{}\n\
+         You can leave these out, at a cost:\n\n{}\n",
         rule_block(url_user),
         rule_block(client_user),
-        PERMISSIONS.iter().map(table_row).collect::<String>()
+        table(&[Need::WithReplicaWait, Need::OnDemand]),
+        table(&[Need::Optional])
     )
 }
 

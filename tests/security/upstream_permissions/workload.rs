@@ -84,6 +84,15 @@ fn use_guards(node: &Lockgate) {
     }
 }
 
+/// What clients in cluster mode send before their first command.
+fn use_cluster_mode(node: &Lockgate) {
+    let mut wire = client(node);
+    for line in ["CLUSTER SLOTS", "COMMAND", "READONLY"] {
+        let reply = wire.run(line);
+        assert!(!reply.is_error(""), "{line}: {reply:?}");
+    }
+}
+
 fn use_library_locks([one, other]: &[Lockgate; 2]) {
     let (mut holder, mut waiter, mut subscriber) = (client(one), client(other), client(other));
     let is_granted = |wire: &mut Wire, process| {
@@ -191,6 +200,7 @@ fn use_every_feature(servers: &[RedisServer], url: &str, config: &str) -> [Lockg
     let nodes = start_two_nodes(&url, &format!("{config}\n{CONFIG}"));
     use_lock_commands(&nodes, &[("job:shared", "SHARED"), ("job:counted", "LIMIT 2")]);
     use_guards(&nodes[0]);
+    use_cluster_mode(&nodes[0]);
     use_library_locks(&nodes);
     use_administration(&nodes[0], &url);
     assert_no_lack_is_reported(&nodes[0], &url);

@@ -219,6 +219,19 @@ pub const PERMISSIONS: &[Permission] = &[
         cost: "that is noticed only at the next poll of the cluster",
     },
     Permission {
+        rules: &[
+            rule("+cluster|slots", ""),
+            rule("+cluster|nodes", ""),
+            rule("+cluster|shards", ""),
+            rule("+command", ""),
+            rule("+readonly", ""),
+        ],
+        url_user: No,
+        client_user: Optional,
+        purpose: "a client in cluster mode, with any upstream",
+        cost: "it cannot find the nodes or the keys of its commands",
+    },
+    Permission {
         rules: &[rule("+watch", "")],
         url_user: No,
         client_user: Optional,
