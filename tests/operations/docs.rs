@@ -99,6 +99,21 @@ fn every_link_leads_somewhere_and_every_page_is_in_the_book() {
 }
 
 #[test]
+fn the_users_pages_stand_alone_and_keep_to_the_glossary() {
+    const FORMER_WORDS: [&str; 6] = ["reclaim", "redo", "write back", "writes back", "written back", "write them back"];
+    let docs = tools::source_dir().join("docs");
+    let is_for_users = |page: &PathBuf| !page.starts_with(docs.join("contributing")) && !page.ends_with("SUMMARY.md");
+    for page in pages(&docs).into_iter().filter(is_for_users) {
+        let text = read(&page);
+        assert!(!text.contains("contributing/"), "{} sends users to the contributors' pages", page.display());
+        // The names of settings, metrics and files stay as they are.
+        let words = prose(&text).split('`').step_by(2).collect::<String>().replace("reclaim.md", "").to_lowercase();
+        let former = FORMER_WORDS.iter().find(|word| words.contains(**word));
+        assert_eq!(former, None, "{}: a recovery restores locks", page.display());
+    }
+}
+
+#[test]
 fn the_book_can_be_made_and_read() {
     let program = tools::target_dir().join("test-servers/mdbook");
     let folder = tempfile::tempdir().unwrap();

@@ -25,7 +25,7 @@ limits! {
     NoRule: "a command on a key that matches no rule",
     KeyTakenAround: "They can therefore take a key that another client holds, and lose it again to the restored lock",
     ReclaimOff: "or if `failover.reclaim` is `false`",
-    TooLarge: "A node also cannot write back a library's lock that is too large",
+    TooLarge: "A node also cannot restore a library lock that is too large",
     NoExpiry: "that has no expiry and no rule with `reclaim = \"all\"`",
     NotKnownAsLock: "a lock that Lockgate [does not know to be one](#by-the-kind-of-lock)",
     RemovedWithoutToken: "a value which was [removed without its token](../concepts/failover.md#released-locks) is not deleted again",

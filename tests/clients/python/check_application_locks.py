@@ -119,10 +119,12 @@ def main():
     with_rules = find_protected(binary, Rules(DETECT, rules), rng)
     for protected, its_rules in [(unaided, Rules(DETECT)), (with_rules, Rules(DETECT, rules))]:
         assert not (wrong := protected ^ find_predicted(binary, its_rules)), f"learn is wrong about {wrong}"
-    table = "| Lock | Under `--fair '*'` | With the rules of `learn` |\n|---|---|---|\n"
-    for application in APPLICATIONS:
-        cells = ["protected" if application.title in protected else "no" for protected in (unaided, with_rules)]
-        table += f"| {application.title} | {' | '.join(cells)} |\n"
+    assert unaided <= with_rules, f"the rules of learn leave {unaided - with_rules} unprotected"
+    titles = [application.title for application in APPLICATIONS]
+    rows = {"under `--fair '*'`": unaided, "with the rules of `learn`": with_rules - unaided, "never": set(titles) - with_rules}
+    table = "| Protected | Locks |\n|---|---|\n"
+    for when, locks in rows.items():
+        table += f"| {when} | {'; '.join(title for title in titles if title in locks)} |\n"
     if f"\n{table}\n" not in MANUAL.read_text():
         sys.exit(f"{MANUAL} should have:\n{table}")
 

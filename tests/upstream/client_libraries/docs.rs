@@ -31,19 +31,21 @@ fn version(client: &str) -> String {
 
 #[test]
 fn the_documented_table_is_the_tested_table() {
-    let mut table = "| Client | Mode | One Redis | Sentinel | Cluster |\n|---|---|---|---|---|\n".to_owned();
-    for setup in setups() {
-        let name = setup.client.replace("Spring", "Spring Data Redis");
-        let mode = setup.mode.replace("single", "single server").replace("sentinel", "Sentinel");
-        let mode = mode.replace("-replica", ", reading from replicas");
-        let cells =
-            [UpstreamKind::OneServer, UpstreamKind::Sentinel, UpstreamKind::Cluster].map(|topology| {
-                match setup.outcome(topology, Entry::Direct) {
-                    Outcome::Works => "works",
-                    Outcome::Refused(_) => "refused",
-                }
-            });
-        table += &format!("| {name} {} | {mode} | {} |\n", version(setup.client), cells.join(" | "));
+    let mut table = "| Client | Modes | Only with a cluster upstream |\n|---|---|---|\n".to_owned();
+    for modes in Vec::from_iter(setups()).chunk_by(|one, other| one.client == other.client) {
+        let (mut everywhere, mut on_cluster) = (Vec::new(), Vec::new());
+        for setup in modes {
+            let mode = setup.mode.replace("single", "single server").replace("sentinel", "Sentinel");
+            let mode = mode.replace("-replica", " with replica reads");
+            let topologies = [UpstreamKind::OneServer, UpstreamKind::Sentinel, UpstreamKind::Cluster];
+            match topologies.map(|topology| setup.outcome(topology, Entry::Direct) == Outcome::Works) {
+                [true, true, true] => everywhere.push(mode),
+                [false, false, true] => on_cluster.push(mode),
+                other => panic!("the table has no column for {} in the mode {mode}: {other:?}", setup.client),
+            }
+        }
+        let (name, version) = (modes[0].client.replace("Spring", "Spring Data Redis"), version(modes[0].client));
+        table += &format!("| {name} {version} | {} | {} |\n", everywhere.join(", "), on_cluster.join(", "));
     }
     assert!(
         read("docs/start/libraries.md").contains(&format!("\n{table}\n")),
