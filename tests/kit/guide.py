@@ -116,6 +116,10 @@ class Deployment:
     def master(self):
         return ask(SERVERS[0], 26379, "SENTINEL", "get-master-addr-by-name", "main")[0]
 
+    def master_flags(self, host: str) -> str:
+        fields = ask(host, 26379, "SENTINEL", "master", "main")
+        return fields[fields.index("flags") + 1]
+
     def replicas(self):
         return [host for host in SERVERS if host != self.master()]
 
@@ -259,6 +263,7 @@ def check_restore(deployment):
         deployment.follow(command)
         deployment.start_redis(master)
         eventually("the master has started", lambda: ask(master, 6379, "PING"))
+        eventually("the Sentinels see it", lambda: all(deployment.master_flags(host) == "master" for host in SERVERS))
         for host in replicas:
             deployment.start_redis(host)
         deployment.await_replicas()
