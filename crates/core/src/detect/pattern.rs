@@ -51,6 +51,11 @@ impl Pattern {
         self.middle.is_some()
     }
 
+    /// The byte with which all its names begin, if that is evident.
+    pub fn first_byte(&self) -> Option<u8> {
+        self.glob.first().copied().filter(|byte| !matches!(byte, b'*' | b'\\'))
+    }
+
     pub fn prefix(&self) -> &[u8] {
         self.middle.map_or(&self.glob, |middle| &self.glob[..middle.at])
     }

@@ -1,6 +1,7 @@
 //! The families that were detected as locks, and what the stored copy of them lacks. A family that covers others replaces them.
 
 use std::collections::VecDeque;
+use std::collections::hash_map::Entry::Occupied;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use lockgate_core::detect::{
@@ -53,6 +54,8 @@ struct Tombstone {
 pub struct Families {
     entries: FastMap<Family, Entry>,
     wide_by_prefix: FastMap<Family, Vec<Family>>,
+    /// How many patterns have each [first byte](Pattern::first_byte). It spares most data keys the search.
+    count_by_first_byte: FastMap<Option<u8>, usize>,
     latest: VecDeque<Family>,
     added_count: u64,
     bytes: usize,
@@ -77,7 +80,9 @@ impl Families {
 
     #[inline]
     fn entry_of_key(&self, db: Db, name: &[u8]) -> Option<&Entry> {
-        self.entry_covering(db, &Pattern::narrow((name.len() <= NAME_BYTES_MAX).then(|| to_family_glob(name))?))
+        let may_match = [name.first().copied(), None].iter().any(|byte| self.count_by_first_byte.contains_key(byte));
+        let glob = (may_match && name.len() <= NAME_BYTES_MAX).then(|| to_family_glob(name))?;
+        self.entry_covering(db, &Pattern::narrow(glob))
     }
 
     #[inline]
@@ -166,6 +171,7 @@ impl Families {
         if stored.pattern.is_wide() {
             self.wide_by_prefix.entry(prefix_id(&stored)).or_default().push(id);
         }
+        *self.count_by_first_byte.entry(stored.pattern.first_byte()).or_default() += 1;
         self.latest.retain(|other| *other != id);
         self.latest.truncate(COMPARED_MAX - 1);
         self.latest.push_front(id);
@@ -195,6 +201,12 @@ impl Families {
     fn remove(&mut self, id: Family) -> Option<TokenForm> {
         let Entry { stored, .. } = self.entries.remove(&id)?;
         self.bytes -= size_bytes(&stored);
+        if let Occupied(mut count) = self.count_by_first_byte.entry(stored.pattern.first_byte()) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
         if let Some(wide) = self.wide_by_prefix.get_mut(&prefix_id(&stored)) {
             wide.retain(|other| *other != id);
             if wide.is_empty() {
