@@ -112,12 +112,18 @@ fn connections_per_address_are_limited() {
 fn the_idle_timeout_spares_waiters_subscribers_and_holders() {
     let server = RedisServer::start();
     let lockgate = Lockgate::for_server_with(&server, "[limits]\nidle_timeout = '400ms'\n");
-    let [mut idle, mut listener, mut blocked, mut holder, mut waiter, mut monitor] = [(); 6].map(|()| lockgate.wire());
+    // Each connects just before its first command, or it could time out while the others get their replies.
+    let mut idle = lockgate.wire();
     assert_eq!(idle.call(&["PING"]), b"+PONG\r\n");
+    let mut listener = lockgate.wire();
     assert!(listener.call(&["SUBSCRIBE", "news"]).starts_with(b"*3"));
+    let mut blocked = lockgate.wire();
     blocked.ask(&["BLPOP", "list", "0"]);
+    let mut holder = lockgate.wire();
     assert!(holder.call(&["LOCK.ACQUIRE", "l", "ann", "TTL", "300", "KEEPALIVE"]).starts_with(b":"));
+    let mut waiter = lockgate.wire();
     waiter.ask(&["LOCK.ACQUIRE", "l", "bob", "WAIT", "60000"]);
+    let mut monitor = lockgate.wire();
     assert_eq!(monitor.call(&["MONITOR"]), b"+OK\r\n");
     let never = TcpStream::connect(lockgate.addr()).unwrap();
     assert!(idle.read_until_closed(TIMEOUT).is_ok());

@@ -279,7 +279,7 @@ fn idle_links_do_not_count_towards_the_limit() {
     // Commands that are pipelined behind one that got no link must not run.
     for first in ["WATCH k", "MULTI"] {
         let mut late = lockgate.wire();
-        late.send(&pipeline(&[first, "SET behind x", "EXEC"]));
+        late.send(&pipeline(&[first, "SET behind x"]));
         let reported = late.read_until_closed(TIMEOUT).expect("its connection ends");
         let reported = String::from_utf8_lossy(&reported).into_owned();
         assert!(

@@ -1,7 +1,7 @@
 //! Opening a dedicated link takes time. No message overtakes a subscription meanwhile, and nobody else waits for it.
 
 use lockgate_testkit::relay::Relay;
-use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, command, eventually};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -91,4 +91,25 @@ fn workers_that_block_in_a_loop_keep_their_links() {
     for _ in 0..3 {
         assert_eq!(run_round(&mut direct), links);
     }
+}
+
+#[test]
+fn a_whole_transaction_needs_no_link_of_its_own_and_never_leaves_a_shared_one_in_it() {
+    let transaction = ["MULTI", "INCR k", "EXEC"].map(|line| command(&Vec::from_iter(line.split(' ')))).concat();
+    let server = RedisServer::start();
+    let node = Lockgate::for_server_with(&server, "workers = 1\nlinks.own_max = 1");
+    let (mut subscriber, mut ann) = (node.wire(), node.wire());
+    subscriber.run("SUBSCRIBE news");
+    ann.send(&transaction.repeat(2));
+    assert_eq!(ann.frames(6), b"+OK\r\n+QUEUED\r\n*1\r\n:1\r\n+OK\r\n+QUEUED\r\n*1\r\n:2\r\n");
+
+    // Without `COMMAND`, the node cannot know that this server will keep the transaction open.
+    let arguments = ["--rename-command", "EXEC", "", "--rename-command", "COMMAND", ""];
+    let server = RedisServer::start_with(ServerKind::Redis70, &arguments);
+    let node = Lockgate::for_server_with(&server, "workers = 1\nlinks.shared = 1");
+    let (mut ann, mut bob) = (node.wire(), node.wire());
+    assert_eq!(bob.run("SET k 1").text(), "OK");
+    ann.send(&transaction);
+    assert!(!ann.read_until_closed(TIMEOUT).unwrap().ends_with(b":2\r\n"));
+    assert_eq!(bob.run("GET k"), Reply::bulk("1"));
 }

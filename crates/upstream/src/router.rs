@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use crate::any_master::SlowMasters;
 use crate::cluster::Cluster;
+use crate::cluster::slot::Slot;
 use crate::connect::LinkKey;
 use crate::link::dedicated::DedicatedLink;
 use crate::link::reply_slot::{CallError, CallResult};
@@ -127,8 +128,15 @@ impl Router {
     }
 
     /// Takes a dedicated link to the master. If the master is unavailable, waits for up to `links.hold` for a recovery or a failover.
-    pub async fn take_dedicated_link(self: Rc<Self>, key: &LinkKey) -> DedicatedLinkResult {
-        self.take_link(Router::master, key, DedicatedUse::Session).await.map(|(_, link)| link)
+    ///
+    /// In a cluster, `blocking_slot` is that of the blocking command which the link is for.
+    pub async fn take_dedicated_link(
+        self: Rc<Self>,
+        key: &LinkKey,
+        blocking_slot: Option<Slot>,
+    ) -> DedicatedLinkResult {
+        let master = blocking_slot.and_then(|slot| self.master().cluster()?.master_index(slot));
+        self.take_link(Router::master, key, DedicatedUse::Session { master }).await.map(|(_, link)| link)
     }
 
     /// Like [`Router::take_dedicated_link`], but for one short step, and the `server` function selects the server.

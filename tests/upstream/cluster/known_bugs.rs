@@ -50,6 +50,43 @@ fn a_transaction_that_no_node_takes_gets_all_its_replies_and_does_not_run() {
 }
 
 #[test]
+fn whole_transactions_get_the_replies_of_their_master() {
+    let (cluster, _lockgate, mut ann) = start("");
+    let mut direct = cluster.servers[cluster.master_of("k")].wire();
+    let transactions: [&[&str]; 4] = [
+        &["MULTI", "SET k v", "PING", "LPUSH k x", "EXEC", "GET k", "MULTI", "EXEC"],
+        &["MULTI", "SET k w", "GET", "DEL k", "EXEC", "GET k"],
+        &["MULTI", "SET k w", "INCR k", "EXEC", "MULTI", "STRLEN k", "EXEC"],
+        &["MULTI", "SETRANGE k 900000 x", "GET k", "DEL k", "EXEC", "EXISTS k"],
+    ];
+    for rule in ["+@all", "-incr", "-multi"] {
+        direct.run(&format!("ACL SETUSER default {rule}"));
+        for lines in transactions.iter().filter(|lines| rule == "+@all" || lines.contains(&"INCR k")) {
+            let lines = [&["SET k old"], *lines].concat();
+            assert_eq!(pipeline(&mut ann, &lines), pipeline(&mut direct, &lines), "{rule}: {lines:?}");
+        }
+    }
+}
+
+#[test]
+fn transactions_and_blocking_commands_open_no_connection_again() {
+    let (cluster, _lockgate, mut ann) = start("");
+    let keys = [cluster.key_on(0, "k"), cluster.key_on(1, "k")];
+    let mut work = || {
+        for key in &keys {
+            let [watch, push, pop] = ["WATCH #", "LPUSH # job", "BRPOP # 1"].map(|line| line.replace('#', key));
+            assert_eq!(pipeline(&mut ann, &[&watch, "MULTI", &push, "EXEC"])[3].items(), ints(&[1]));
+            assert_eq!(ann.run(&pop).items()[1].text(), "job");
+            assert_eq!(pipeline(&mut ann, &["MULTI", &push, "EXEC", &pop])[3].items()[1].text(), "job");
+        }
+    };
+    let before = cluster.sum_info_field("total_connections_received:");
+    (0..100).for_each(|_| work());
+    let opened = cluster.sum_info_field("total_connections_received:") - before;
+    assert!(opened < 50, "{opened} connections");
+}
+
+#[test]
 fn a_key_behind_a_subcommand_finds_its_master() {
     let (cluster, _lockgate, mut ann) = start("");
     for key in [cluster.key_on(0, "k"), cluster.key_on(1, "k")] {

@@ -166,7 +166,7 @@ impl Session {
             Interruption::NeedsDedicatedLink(reason) => Box::pin(switch_to_dedicated_link(conn, reason)).await,
             Interruption::BigRequest => {
                 // If no link is available, disconnect: skipping this big command would require reading all of it.
-                let acquired = Box::pin(conn.acquire_dedicated_link(DedicatedReason::BigRequest)).await?;
+                let acquired = Box::pin(conn.acquire_dedicated_link(DedicatedReason::BigRequest, None)).await?;
                 acquired.map_err(|error| SerialError::Close(error_reply(error.to_string())))
             }
             Interruption::StreamedReservedKey(frame) => Box::pin(auth::finish_streamed_reserved(conn, &frame)).await,

@@ -32,6 +32,7 @@ use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::error::ProtocolError;
 use lockgate_resp::protocol::inline;
 use lockgate_resp::protocol::request::RequestFrame;
+use lockgate_upstream::cluster::slot_of_command;
 use lockgate_upstream::connect::Identity;
 use lockgate_upstream::link::{Link, ReplySink};
 use lockgate_upstream::links::pools::Lane;
@@ -411,7 +412,10 @@ async fn run_on_dedicated_link(
         Backend::Shared(links) if reason == DedicatedReason::Wait => links.used_master.clone(),
         _ => None,
     };
-    conn.require_dedicated_link(reason).await?;
+    let links = conn.worker().links();
+    let blocks_in_cluster = reason == DedicatedReason::Blocking && links.cluster().is_some();
+    let slot = blocks_in_cluster.then(|| slot_of_command(&links.upstream_info(), command, frame)).flatten();
+    conn.acquire_dedicated_link(reason, slot).await?.map_err(|error| SerialError::no_dedicated_link(reason, error))?;
     // The new master would confirm a write that it may never have got. A direct connection would have closed with the old one.
     if written_master.is_some_and(|master| master.is_former()) {
         return Err(SerialError::Close(Vec::new()));

@@ -29,6 +29,11 @@ impl ClusterTransport for Cluster {
         Box::pin(self.open_connection(mode, key, retry_policy))
     }
 
+    fn free_connections(&self) -> u64 {
+        let masters = self.known_masters();
+        masters.iter().map(|node| node.links.connector.server_health.capacity.free_connections()).min().unwrap_or(0)
+    }
+
     fn new_router(self: Rc<Self>, key: &LinkKey, lane: Lane) -> Rc<dyn ClusterRouter> {
         Rc::new(Rc::new(ClusterStream::new(self, key.clone(), lane, RetryPolicy::Hold)))
     }
@@ -71,6 +76,10 @@ impl ClusterNodes for Cluster {
 
     fn cached_master_for_key(&self, key: &[u8]) -> Option<Rc<ServerLinks>> {
         Some(self.known_master_of(Slot::for_key(key))?.links.clone())
+    }
+
+    fn master_index(&self, slot: Slot) -> Option<usize> {
+        self.slot_map().master_index(slot)
     }
 
     fn set_upstream_info(&self, upstream_info: Rc<UpstreamInfo>) {

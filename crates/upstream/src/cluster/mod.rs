@@ -24,4 +24,4 @@ mod stream;
 pub mod written;
 
 pub(crate) use self::nodes::{Cluster, NO_SLOT_MAP_REASON};
-pub use self::route::slot_of_command;
+pub use self::route::{slot_of_command, stays_in_slot};

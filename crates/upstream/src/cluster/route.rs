@@ -9,7 +9,7 @@ use super::slot::Slot;
 use crate::links::upstream_info::UpstreamInfo;
 use crate::wire::{command_bytes, parse_number};
 use lockgate_acl::{Catalog, CommandLookup};
-use lockgate_resp::commands::{CommandFlags, CommandTable};
+use lockgate_resp::commands::{CommandEntry, CommandFlags};
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 
@@ -43,10 +43,8 @@ pub(super) fn scan_request_frame(input: &[u8]) -> Option<RequestFrame> {
 }
 
 /// Whether the first argument is the only key of this command.
-pub(super) fn is_first_arg_only_key(table: &CommandTable, name: &[u8]) -> bool {
-    table.find(name).is_some_and(|entry| {
-        (entry.first_key, entry.last_key) == (1, 1) && !entry.flags.contains(CommandFlags::MOVABLE_KEYS)
-    })
+pub(super) fn is_first_arg_only_key(entry: &CommandEntry) -> bool {
+    (entry.first_key, entry.last_key) == (1, 1) && !entry.flags.contains(CommandFlags::MOVABLE_KEYS)
 }
 
 /// Whether the keyless command `name` is safe to retry on a different node.
@@ -61,6 +59,14 @@ pub fn slot_of_command(known: &UpstreamInfo, command: &[u8], frame: &RequestFram
     match route_command(known, command, frame) {
         Route::Slot(slot) => Some(slot),
         _ => None,
+    }
+}
+
+/// Whether `command` can run on the master of `slot` alone. The first command with a key sets that slot.
+pub fn stays_in_slot(known: &UpstreamInfo, command: &[u8], frame: &RequestFrame, slot: &mut Option<Slot>) -> bool {
+    match route_command(known, command, frame) {
+        Route::Slot(own) => *slot.get_or_insert(own) == own,
+        route => route == Route::DefaultNode,
     }
 }
 

@@ -70,7 +70,7 @@ impl WrittenSlots {
                     _ => {}
                 }
             }
-            _ if is_lock_command || is_first_arg_only_key(&known.table, name) => {
+            entry if is_lock_command || entry.is_some_and(is_first_arg_only_key) => {
                 args(command).nth(1).into_iter().for_each(|key| self.add(Slot::for_key(key)))
             }
             _ => match route_command(known, command, frame) {

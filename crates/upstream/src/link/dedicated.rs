@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
-use crate::connect::{ConnectedLink, LinkKey};
+use crate::connect::{ConnectedLink, LinkHolder, LinkKey};
 use crate::epoch::Epoch;
 use crate::transport::write_buffer::WriteBuffer;
 use crate::wire::may_contain_readonly_error;
@@ -45,6 +45,8 @@ pub struct DedicatedLink {
     read_ahead: Vec<u8>,
     /// The link's share of the `links.own_max` limit; `None` if the link is idle or exempt from that limit.
     pub(crate) permit: Option<DedicatedLinkPermit>,
+    /// In a cluster: the index of the master that the link was opened to block on. It keeps its connection to that master.
+    pub(crate) master: Option<usize>,
 }
 
 impl DedicatedLink {
@@ -66,6 +68,7 @@ impl DedicatedLink {
             is_broken,
             read_ahead,
             permit,
+            master: None,
         }
     }
 
@@ -103,6 +106,11 @@ impl DedicatedLink {
     pub(crate) fn mark_idle(&mut self) {
         self.has_sent_request = false;
         self.permit = None;
+    }
+
+    /// Says who a cluster's link opens its links to the nodes for.
+    pub(crate) fn set_holder(&self, holder: LinkHolder) {
+        self.connection.node_link_holder.iter().for_each(|current| current.set(holder));
     }
 
     pub(crate) fn uses_reserve(&self) -> bool {

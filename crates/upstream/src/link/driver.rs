@@ -216,6 +216,9 @@ impl Link {
             let Some(front) = pending.front_mut() else {
                 return Err("the upstream sent an unexpected reply".into());
             };
+            if std::mem::take(&mut front.awaits_exec) && !ends_transaction(bytes) {
+                return Err("the upstream has refused to end a transaction".into());
+            }
             // With a push listener, scan one reply at a time, because a push may arrive between two replies.
             let is_refused = may_be_demoted && io.scanner.is_between_frames() && is_read_only_error(bytes);
             let max_replies = if self.push_listener.is_some() || may_be_demoted { 1 } else { front.count };
@@ -269,6 +272,12 @@ impl Link {
         self.send_deferred();
         self.send_trailing();
     }
+}
+
+/// Whether no transaction is open after the reply to `EXEC` that begins with `start`.
+fn ends_transaction(start: &[u8]) -> bool {
+    let is_like = |error: &[u8]| start.iter().zip(error).all(|(one, other)| one == other);
+    start[0] != b'-' || is_like(b"-EXECABORT") || is_like(b"-ERR EXEC without MULTI")
 }
 
 struct LinkIo {

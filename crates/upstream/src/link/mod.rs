@@ -32,6 +32,7 @@ pub(crate) use self::sink::PushListener;
 use self::sink::{CallbackSink, RepliesCallback};
 pub use self::sink::{CollectedReplies, ReplyLoss, ReplySink};
 use self::stuck::{StuckLinkDetector, StuckLinkMonitor};
+use crate::cluster::slot::Slot;
 use crate::connect::kill::{KillHandle, SuspectLink};
 use crate::transport::write_buffer::WriteBuffer;
 
@@ -62,10 +63,23 @@ pub enum MovePolicy {
     FirstKeySuffices,
 }
 
+/// A whole transaction, whose commands are sent together and leave no state behind.
+pub struct Transaction<'a> {
+    /// `MULTI` and the queued commands.
+    pub before_exec: &'a [u8],
+    pub exec: &'a [u8],
+    /// The number of all its commands.
+    pub count: u32,
+    /// In a cluster, the slot of all its keys.
+    pub slot: Option<Slot>,
+}
+
 /// Routes one connection's commands to the nodes of a cluster, and returns their replies in order. A `Link` uses it in place of a socket.
 pub trait ClusterRouter {
     /// Sends complete commands, whose replies go to `sink`. With `fail_fast`, a command that cannot be sent now fails immediately.
     fn send(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, fail_fast: bool);
+    /// Like [`Self::send`]. A redirect applies to all the transaction's commands.
+    fn send_whole_transaction(&self, transaction: &Transaction<'_>, sink: &Rc<dyn ReplySink>);
     /// Like [`Self::send`], and keeps the commands from every master that has not recovered its locks.
     fn send_to_recovered(&self, requests: &[u8], sink: &Rc<dyn ReplySink>);
     /// Like [`Self::send_to_recovered`], for Lockgate's own commands. They fail fast, also if the node has left more than `epochs_left` epochs.
@@ -111,6 +125,8 @@ impl Drop for PooledClusterRouter {
 struct PendingReplies {
     sink: Rc<dyn ReplySink>,
     count: u32,
+    /// The next of these replies is that to an `EXEC`.
+    awaits_exec: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -300,6 +316,16 @@ impl Link {
         self.append(requests, sink, count);
     }
 
+    /// Like [`Self::send`]. The link closes if the upstream leaves the transaction open, which would swallow other sessions' commands.
+    pub fn send_transaction(&self, transaction: &Transaction<'_>, sink: &Rc<dyn ReplySink>) {
+        if let Some(stream) = self.cluster_router() {
+            return stream.send_whole_transaction(transaction, sink);
+        }
+        self.send(transaction.before_exec, sink, transaction.count - 1);
+        self.pending_by_sink.borrow_mut().push_back(PendingReplies { sink: sink.clone(), count: 0, awaits_exec: true });
+        self.append(transaction.exec, sink, 1);
+    }
+
     /// Sends one command on a lock. A cluster can route it to another master than the one that has admitted it, whose recovery it then awaits.
     pub fn send_admitted(&self, command: &[u8], sink: &Rc<dyn ReplySink>) {
         match self.cluster_router() {
@@ -316,7 +342,7 @@ impl Link {
         let mut pending = self.pending_by_sink.borrow_mut();
         match pending.back_mut() {
             Some(last) if Rc::ptr_eq(&last.sink, sink) && last.count < u32::MAX / 2 => last.count += count,
-            _ => pending.push_back(PendingReplies { sink: sink.clone(), count }),
+            _ => pending.push_back(PendingReplies { sink: sink.clone(), count, awaits_exec: false }),
         }
         if let (0, Some(monitor)) = (self.pending_replies.get(), &self.stuck_monitor) {
             monitor.on_reply_pending();

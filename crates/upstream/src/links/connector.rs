@@ -36,6 +36,8 @@ pub trait ClusterTransport {
         key: &'a LinkKey,
         retry_policy: RetryPolicy,
     ) -> LocalBoxFuture<'a, ConnectResult>;
+    /// The fewest that a master has.
+    fn free_connections(&self) -> u64;
     /// Creates a router that sends one client's commands over the shared links of the cluster nodes.
     fn new_router(self: Rc<Self>, key: &LinkKey, lane: Lane) -> Rc<dyn ClusterRouter>;
 }

@@ -25,8 +25,9 @@ pub(crate) type DedicatedLinkResult = Result<DedicatedLink, DedicatedLinkError>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DedicatedUse {
-    /// A client session borrows the link while it needs connection state. The link counts towards `links.own_max`.
-    Session,
+    /// A client session borrows the link while it needs connection state. The link counts towards `links.own_max`. In a
+    /// cluster, `master` is the index of the one on which its first command blocks.
+    Session { master: Option<usize> },
     /// The node needs the link for one step, such as a login, a permission check or `LOCK.GUARD`.
     Brief,
     /// A client keeps the link until it disconnects. The handshake is minimal, and only the client limit bounds the number of such links.
@@ -61,14 +62,21 @@ impl DedicatedLinks {
     /// Takes an idle link or opens a new one. Fails immediately if the upstream is unavailable.
     pub(crate) async fn try_take(&self, key: &LinkKey, usage: DedicatedUse) -> DedicatedLinkResult {
         let permit = match usage {
-            DedicatedUse::Session => Some(self.take_permit(0)?),
+            DedicatedUse::Session { .. } => Some(self.take_permit(0)?),
             DedicatedUse::Brief => Some(self.take_permit(BRIEF_LINKS_RESERVE)?),
             DedicatedUse::Relay | DedicatedUse::ClusterNode(_) => None,
         };
+        let (holder, master) = match usage {
+            DedicatedUse::Session { master } => (LinkHolder::Client, master),
+            DedicatedUse::Brief => (LinkHolder::Node, None),
+            DedicatedUse::Relay => (LinkHolder::Client, None),
+            DedicatedUse::ClusterNode(holder) => (holder, None),
+        };
         if usage != DedicatedUse::Relay
-            && let Some(mut link) = self.idle.borrow_mut().take(key)
+            && let Some(mut link) = self.idle.borrow_mut().take(key, master)
         {
             link.permit = permit;
+            link.set_holder(holder);
             return Ok(link);
         }
         self.reachability.require_available()?;
@@ -79,12 +87,12 @@ impl DedicatedLinks {
             self.reachability.require_available()?;
         }
         let connected = match usage {
-            DedicatedUse::Relay => self.connect_relay_link(key).await?,
-            DedicatedUse::Session => self.connect(LinkHolder::Client, key).await?,
-            DedicatedUse::Brief => self.connect(LinkHolder::Node, key).await?,
-            DedicatedUse::ClusterNode(holder) => self.connect(holder, key).await?,
+            DedicatedUse::Relay => Box::pin(self.connect_relay_link(key)).await?,
+            _ => Box::pin(self.connect(holder, key)).await?,
         };
-        Ok(DedicatedLink::new(key.clone(), connected, permit, self.failover.clone()))
+        let mut link = DedicatedLink::new(key.clone(), connected, permit, self.failover.clone());
+        link.master = master;
+        Ok(link)
     }
 
     async fn connect(&self, holder: LinkHolder, key: &LinkKey) -> ConnectResult {
@@ -115,6 +123,7 @@ impl DedicatedLinks {
     pub fn open_spare(self: &Rc<Self>, key: &LinkKey) {
         let is_healthy = self.connector.server_health.breaker_state() == BreakerState::Closed;
         if !is_healthy
+            || self.is_cluster()
             || !self.pools_links_for(key)
             || self.idle.borrow().has(key)
             || self.is_opening_spare.replace(true)
@@ -141,9 +150,19 @@ impl DedicatedLinks {
 
     /// An unauthenticated link is never reused, because `RESET` could give it the default user's permissions.
     fn pools_links_for(&self, key: &LinkKey) -> bool {
-        key.identity != Identity::Unauthenticated
-            && !self.connector.is_former()
-            && self.connector.cluster_transport.is_none()
+        key.identity != Identity::Unauthenticated && !self.connector.is_former()
+    }
+
+    /// A new link to a cluster needs no round trip, so it is not worth a reset or a spare.
+    fn is_cluster(&self) -> bool {
+        self.connector.cluster_transport.is_some()
+    }
+
+    fn free_connections(&self) -> u64 {
+        match &self.connector.cluster_transport {
+            Some(cluster) => cluster.free_connections(),
+            None => self.connector.server_health.capacity.free_connections(),
+        }
     }
 
     /// A client may keep any idle link, so one from the reserve is closed instead.
@@ -155,13 +174,16 @@ impl DedicatedLinks {
     pub fn put_back(&self, mut link: DedicatedLink) {
         if self.is_reusable(&link) {
             link.mark_idle();
-            self.idle.borrow_mut().put(link);
+            self.idle.borrow_mut().put(link, || self.free_connections());
         }
     }
 
     /// Resets a link in the background, and then returns it to the idle pool. The link may be in any state.
     pub fn reset_and_put_back(self: &Rc<Self>, mut link: DedicatedLink) {
-        if !self.is_reusable(&link) || self.connector.settings.capabilities.lacks(Capability::Reset) {
+        if !self.is_reusable(&link)
+            || self.is_cluster()
+            || self.connector.settings.capabilities.lacks(Capability::Reset)
+        {
             return;
         }
         link.permit = None;

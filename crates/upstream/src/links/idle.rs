@@ -11,8 +11,8 @@ use crate::link::dedicated::DedicatedLink;
 use crate::wire::{command_bytes, select_command};
 use lockgate_core::domain::Resp;
 
-/// Maximum idle dedicated links per worker. Queue workers give their links back after each command, and should all find one again.
-const IDLE_LINKS_MAX: usize = 64;
+/// A worker keeps this many idle links even if the server has few free connections.
+const IDLE_LINKS_ALLOWED: usize = 64;
 /// This many links stay for `links.idle_timeout`. The others count against the server's `maxclients` only for [`SURPLUS_IDLE_TIME`].
 const LASTING_LINKS_MAX: usize = 4;
 const SURPLUS_IDLE_TIME: Duration = Duration::from_secs(5);
@@ -24,9 +24,10 @@ pub(crate) struct IdleLinks {
 }
 
 impl IdleLinks {
-    /// Stores a link for reuse, evicting the oldest link if the pool is full. The link must have no session state or pending replies.
-    pub(crate) fn put(&mut self, link: DedicatedLink) {
-        if self.links.len() >= IDLE_LINKS_MAX {
+    /// Stores a link that has no session state or pending replies. Queue workers give their links back after each command, and should
+    /// all find one again. So the oldest is evicted only if the idle links outnumber the server's `free_connections`.
+    pub(crate) fn put(&mut self, link: DedicatedLink, free_connections: impl FnOnce() -> u64) {
+        if self.links.len() >= IDLE_LINKS_ALLOWED && self.links.len() as u64 >= free_connections() {
             self.links.remove(0);
         }
         self.links.push((link, Instant::now()));
@@ -36,10 +37,10 @@ impl IdleLinks {
         self.links.iter().any(|(link, _)| link.key() == key)
     }
 
-    /// Takes the most recently used link for `key` that the upstream has not closed.
-    pub(crate) fn take(&mut self, key: &LinkKey) -> Option<DedicatedLink> {
+    /// Takes the most recently used link for `key` and `master` that the upstream has not closed.
+    pub(crate) fn take(&mut self, key: &LinkKey, master: Option<usize>) -> Option<DedicatedLink> {
         loop {
-            let at = self.links.iter().rposition(|(link, _)| link.key() == key)?;
+            let at = self.links.iter().rposition(|(link, _)| link.master == master && link.key() == key)?;
             let (mut link, _) = self.links.remove(at);
             if link.check_reusable() {
                 return Some(link);

@@ -100,42 +100,46 @@ async fn idle_link_is_reused_if_its_key_matches_and_it_has_no_unread_data() {
         .iter()
         .map(|key| {
             let (link, upstream) = link(key.clone());
-            idle.put(link);
+            idle.put(link, || 0);
             upstream
         })
         .collect();
-    assert!(idle.take(&key(1, Resp::V2)).is_none());
-    assert!(idle.take(&kinds[0]).is_some_and(|link| link.key() == &kinds[0]));
-    assert!(idle.take(&kinds[0]).is_none(), "the link is in use");
+    assert!(idle.take(&key(1, Resp::V2), None).is_none());
+    assert!(idle.take(&kinds[0], None).is_some_and(|link| link.key() == &kinds[0]));
+    assert!(idle.take(&kinds[0], None).is_none(), "the link is in use");
     // One link receives unsolicited data, and the other is closed.
     upstreams[1].write_all(b">1\r\n+late\r\n").await.unwrap();
     upstreams.truncate(2);
     tokio::task::yield_now().await;
-    assert!(idle.take(&kinds[1]).is_none() && idle.take(&kinds[2]).is_none());
+    assert!(idle.take(&kinds[1], None).is_none() && idle.take(&kinds[2], None).is_none());
     assert!(idle.links.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn idle_links_are_limited_and_expire() {
     let mut idle = IdleLinks::default();
-    let mut upstreams = Vec::new();
+    let (mut upstreams, free) = (Vec::new(), std::cell::Cell::new(0));
     let mut put = |idle: &mut IdleLinks, db| {
         let (link, upstream) = link(key(db, Resp::V2));
-        idle.put(link);
+        idle.put(link, || free.get());
         upstreams.push(upstream);
     };
     put(&mut idle, 0);
-    (0..IDLE_LINKS_MAX).for_each(|_| put(&mut idle, 1));
+    (0..IDLE_LINKS_ALLOWED).for_each(|_| put(&mut idle, 1));
     idle.close_older_than(Duration::MAX);
-    assert_eq!(idle.links.len(), IDLE_LINKS_MAX);
-    assert!(idle.take(&key(0, Resp::V2)).is_none(), "the oldest link was evicted");
+    assert_eq!(idle.links.len(), IDLE_LINKS_ALLOWED);
+    assert!(idle.take(&key(0, Resp::V2), None).is_none(), "the oldest link was evicted");
+    free.set(100);
+    (0..100).for_each(|_| put(&mut idle, 1));
+    assert_eq!(idle.links.len(), 100, "as many as the server has free connections");
+    assert!(idle.take(&key(1, Resp::V2), Some(0)).is_none(), "none has blocked on that master");
     tokio::time::advance(SURPLUS_IDLE_TIME).await;
     idle.close_older_than(Duration::MAX);
     assert_eq!(idle.links.len(), LASTING_LINKS_MAX);
     put(&mut idle, 20);
     idle.close_older_than(Duration::from_secs(5));
     assert_eq!(idle.links.len(), 1);
-    assert!(idle.take(&key(20, Resp::V2)).is_some());
+    assert!(idle.take(&key(20, Resp::V2), None).is_some());
 }
 
 #[test]

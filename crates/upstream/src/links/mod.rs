@@ -43,6 +43,7 @@ use self::shared::SharedLinks;
 use self::upstream_info::UpstreamInfo;
 use crate::capabilities::Capability;
 use crate::cluster::map::SlotMap;
+use crate::cluster::slot::Slot;
 use crate::cluster::state::ClusterState;
 use crate::connect::{ConnectError, ConnectResult, HandshakeMode, Identity, LinkKey, service_credentials};
 use crate::epoch::{Epoch, EpochGate};
@@ -77,6 +78,8 @@ pub trait ClusterNodes: ClusterTransport {
     fn default_master(&self) -> Option<Rc<ServerLinks>>;
     /// The master that serves `key`, according to the slot map that this worker last applied.
     fn cached_master_for_key(&self, key: &[u8]) -> Option<Rc<ServerLinks>>;
+    /// The position of the master of `slot` in the slot map.
+    fn master_index(&self, slot: Slot) -> Option<usize>;
     fn importer_links(&self, address: &Address) -> Rc<ServerLinks>;
     fn set_upstream_info(&self, upstream_info: Rc<UpstreamInfo>);
     /// Records a master's reply to `INFO replication`. Returns the reply with its replication ID replaced by one for the whole cluster.

@@ -85,6 +85,8 @@ pub struct Capacity {
 #[derive(Default)]
 struct State {
     latest_usage: Option<Usage>,
+    /// The room that the latest handshake has found.
+    latest_room: u64,
     report_count: u64,
     opening_count: u64,
 }
@@ -92,12 +94,18 @@ struct State {
 impl Capacity {
     /// Records what a new link's handshake has read. Returns the limit whose reserve that link uses, if any.
     pub fn record_new_link(&self, server: Option<Usage>) -> Option<LimitReached> {
+        let (room, mut state) = (room(server, Usage::of_open_files()), self.state.lock());
+        state.latest_room = room.unwrap_or(0);
         if server.is_some() {
-            let mut state = self.state.lock();
             state.latest_usage = server;
             state.report_count += 1;
         }
-        room(server, Usage::of_open_files()).err()
+        room.err()
+    }
+
+    /// How many more clients could get a link when the latest one was opened.
+    pub fn free_connections(&self) -> u64 {
+        self.state.lock().latest_room
     }
 
     /// Waits until a link may be opened for a client. Fails if a limit is found to be reached meanwhile.

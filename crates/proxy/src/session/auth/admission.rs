@@ -86,7 +86,7 @@ pub async fn forward_stateless_with(
 pub async fn switch_to_dedicated_link(conn: &mut Connection, reason: DedicatedReason) -> SerialResult {
     // Another client's `CLIENT TRACKING … REDIRECT` can force this switch before this client has sent any command.
     check_auth_required(conn).await?;
-    if let Err(error) = conn.acquire_dedicated_link(reason).await? {
+    if let Err(error) = conn.acquire_dedicated_link(reason, None).await? {
         tracing::debug!(client = conn.info().id, %error, why = reason.metric_label(), "no dedicated link; waiting for the client");
         conn.use_shared_links();
         conn.info().cancel_link_requirement();

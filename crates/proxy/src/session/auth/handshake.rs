@@ -76,7 +76,7 @@ pub fn local_hello_reply(links: &ServerLinks, resp: Resp) -> Option<Vec<u8>> {
 /// Runs a `HELLO` that can fail after applying some options. It runs on a dedicated link, and Lockgate then checks what it changed.
 async fn run_non_atomic_hello(conn: &mut Connection, command: &[u8], claimed: Option<Identity>) -> SerialResult {
     check_auth_required(conn).await?;
-    conn.acquire_dedicated_link(DedicatedReason::Unknown).await??;
+    conn.acquire_dedicated_link(DedicatedReason::Unknown, None).await??;
     if let Some(claimed) = &claimed {
         conn.while_connected(conn.auth.throttle_login(claimed)).await?.map_err(SerialError::Reply)?;
     }

@@ -4,22 +4,26 @@ use super::Connection;
 use crate::session::{Backend, DedicatedBackend, Disconnected, SerialError, SerialResult};
 use crate::wire::is_error;
 use lockgate_resp::commands::DedicatedReason;
+use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::link::dedicated::DedicatedLink;
 use lockgate_upstream::links::DedicatedLinkError;
 use lockgate_upstream::router::{MasterSelector, Router};
 
 impl Connection {
-    /// Waits for pending replies, then moves to a dedicated link. `Ok(Err(_))` is a failure to report to the client.
+    /// Waits for pending replies, then moves to a dedicated link. `Ok(Err(_))` is a failure to report to the client. In a cluster,
+    /// `blocking_slot` is that of the blocking command which needs the link.
     pub async fn acquire_dedicated_link(
         &mut self,
         reason: DedicatedReason,
+        blocking_slot: Option<Slot>,
     ) -> Result<Result<(), DedicatedLinkError>, Disconnected> {
         if self.dedicated().is_some() {
             return Ok(Ok(()));
         }
         self.drain_replies().await?;
-        let taken = self.while_connected(self.worker().router.clone().take_dedicated_link(self.key())).await?;
+        let taken =
+            self.while_connected(self.worker().router.clone().take_dedicated_link(self.key(), blocking_slot)).await?;
         Ok(taken.map(|link| {
             self.worker().registry().count_dedicated_link(reason);
             tracing::debug!(client = self.info().id, why = reason.metric_label(), "taking a dedicated link");
@@ -29,7 +33,7 @@ impl Connection {
     }
 
     pub async fn require_dedicated_link(&mut self, reason: DedicatedReason) -> SerialResult {
-        self.acquire_dedicated_link(reason).await?.map_err(|error| SerialError::no_dedicated_link(reason, error))
+        self.acquire_dedicated_link(reason, None).await?.map_err(|error| SerialError::no_dedicated_link(reason, error))
     }
 
     /// Opens the upstream link that a session in relay mode keeps for its whole lifetime.

@@ -4,6 +4,7 @@ mod big_request;
 mod context;
 mod dedicated;
 mod shared;
+mod transaction;
 mod window;
 
 use std::task::{Context, Poll};

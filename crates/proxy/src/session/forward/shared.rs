@@ -1,4 +1,4 @@
-//! Forwards stateless commands unchanged on a shared link, and handles the lock calls and denied commands between them.
+//! Forwards stateless commands and whole transactions unchanged on a shared link, and handles the lock calls and denied commands between them.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use super::big_request::{BIG_REQUEST_BYTES, BigRequestAcl, check_buffer_limit};
 use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, wait_for_replies};
+use super::transaction::WholeTransaction;
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::skips_auth_check;
@@ -17,7 +18,7 @@ use crate::wire::error_reply;
 use lockgate_acl::{AuthorizedFrame, Refusal};
 use lockgate_core::domain::Resp;
 use lockgate_engine::WritePlan;
-use lockgate_resp::commands::{CommandEntry, Handling, LocalCommand};
+use lockgate_resp::commands::{CommandEntry, DedicatedReason, Handling, LocalCommand};
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
 use lockgate_upstream::link::{BACKLOG_MAX_BYTES, Link};
 use lockgate_upstream::links::pools::Lane;
@@ -141,12 +142,7 @@ impl SharedForwarder<'_> {
                     break Err(Interruption::SerialCommand(frame, None).into());
                 }
                 Err(NotForwardedReason::Skipped(refusal)) => {
-                    self.send_span(cx, run)?;
-                    if let Some(refusal) = refusal {
-                        self.queue_acl_denial(cx, &refusal, command);
-                    }
-                    run.skip_bytes(command.len());
-                    room = self.window_room();
+                    room = self.skip_command(cx, run, command, refusal.as_deref())?;
                     continue;
                 }
             };
@@ -158,6 +154,9 @@ impl SharedForwarder<'_> {
                         break wait_for_replies(&client.output, 0);
                     }
                     room = self.add_command(cx, run, frame, entry)?.unwrap_or(room);
+                }
+                Route::Other(Handling::Dedicated(DedicatedReason::Transaction)) if is_canonical => {
+                    room = self.forward_transaction(cx, run, frame)?
                 }
                 Route::Other(Handling::Disconnect) => break Err(ForwardStop::Close),
                 Route::Other(Handling::Local(LocalCommand::Lock)) if is_canonical => {
@@ -237,10 +236,21 @@ impl SharedForwarder<'_> {
         Ok(())
     }
 
-    /// Queues the denial of `command` after the pending replies.
-    fn queue_acl_denial(&mut self, cx: &mut Context<'_>, refusal: &Refusal, command: &[u8]) {
-        self.context.auth.log_denial(refusal, false, command);
-        self.queue_reply(cx, &error_reply(&refusal.error_text));
+    /// Skips `command`, whose denial follows the pending replies. Returns how many more commands may be sent.
+    fn skip_command(
+        &mut self,
+        cx: &mut Context<'_>,
+        run: &mut CommandSpan<'_>,
+        command: &[u8],
+        refusal: Option<&Refusal>,
+    ) -> ForwardResult<u64> {
+        self.send_span(cx, run)?;
+        if let Some(refusal) = refusal {
+            self.context.auth.log_denial(refusal, false, command);
+            self.queue_reply(cx, &error_reply(&refusal.error_text));
+        }
+        run.skip_bytes(command.len());
+        Ok(self.window_room())
     }
 
     /// Queues a reply of Lockgate's own after the pending ones.
@@ -298,6 +308,32 @@ impl SharedForwarder<'_> {
             }
             plan => self.forward_lock_write(cx, run, frame, plan).map(Some),
         }
+    }
+
+    /// Forwards the transaction that `multi` begins, unless it needs a dedicated link. Returns how many more commands may be sent.
+    fn forward_transaction(
+        &mut self,
+        cx: &mut Context<'_>,
+        run: &mut CommandSpan<'_>,
+        multi: AuthorizedFrame,
+    ) -> ForwardResult<u64> {
+        self.send_span(cx, run)?;
+        let (context, is_valid) = (self.context, multi.arg_count == 1);
+        let whole = WholeTransaction::find(&context, &run.bytes[run.end..], multi.len).filter(|_| is_valid);
+        let serially = || Interruption::SerialCommand(multi.into_frame(), None).into();
+        let Some(whole) = whole else { return Err(serially()) };
+        if self.links.must_wait(CommandKind::Data, &context.client.output)
+            || (whole.has_script && !self.try_use_script_lane(run))
+        {
+            return wait_for_replies(&context.client.output, 0).map(|()| 0);
+        }
+        let transaction = whole.plan(&context, self.locks).ok_or_else(serially)?;
+        (run.end, run.count) = (run.end + transaction.before_exec.len(), transaction.count - 1);
+        run.add_command(&whole.exec);
+        self.send_span_with(cx, run, CommandKind::Data, |_, link, output| {
+            output.forward_transaction(link, &transaction)
+        })?;
+        Ok(self.window_room())
     }
 
     /// Forwards a command that concerns a lock, with the reads that show its effect. Returns how many more commands may be sent.

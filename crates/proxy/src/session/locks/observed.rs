@@ -39,8 +39,8 @@ struct SessionSource<'a> {
     pipelined_calls: Option<&'a PipelinedLockCalls>,
     callers: RefCell<&'a mut Option<Rc<LockCallers>>>,
     follows_blocking_command: bool,
-    /// `LOCK.GUARD` runs the command, on a link of its own.
-    is_guarded: bool,
+    /// The command is part of a `LOCK.GUARD` or a whole transaction, so it has no reply of its own.
+    is_enclosed: bool,
 }
 
 impl WriteSource for SessionSource<'_> {
@@ -62,11 +62,11 @@ impl WriteSource for SessionSource<'_> {
     }
 
     fn can_refuse_script(&self) -> bool {
-        !self.is_guarded && self.sender.dedicated.is_none_or(DedicatedBackend::may_divert_script)
+        !self.is_enclosed && self.sender.dedicated.is_none_or(DedicatedBackend::may_divert_script)
     }
 
     fn can_observe_reply(&self) -> bool {
-        !self.is_guarded && self.sender.dedicated.is_none()
+        !self.is_enclosed && self.sender.dedicated.is_none()
     }
 
     fn is_watching(&self, key: &[u8]) -> bool {
@@ -110,6 +110,24 @@ impl LockClient {
         rules.and_then(plan).unwrap_or(WritePlan::Forward)
     }
 
+    /// Whether a command in a whole transaction concerns no lock.
+    pub fn is_queued_data(
+        &mut self,
+        sender: &Sender<'_>,
+        entry: &CommandEntry,
+        command: &[u8],
+        arg_count: u32,
+    ) -> bool {
+        let plan = match WriteCommand::may_write(entry) {
+            true => sender
+                .filter
+                .rules_for_write(entry, command, arg_count)
+                .and_then(|rules| self.plan_with_rules(sender, rules, (entry, command, arg_count), true)),
+            false => sender.filter.rules_for_read(entry).map(|rules| self.plan_read(sender, rules, command)),
+        };
+        matches!(plan, None | Some(WritePlan::Forward))
+    }
+
     fn plan_read(&mut self, sender: &Sender<'_>, rules: &LockKeyRules, command: &[u8]) -> WritePlan {
         let (observer, db) = (sender.client.worker.lock_service().write_observer(), sender.db());
         let Some(name) = args(command).nth(1).filter(|name| observer.is_library_key(rules, db, name)) else {
@@ -137,7 +155,7 @@ impl LockClient {
         sender: &Sender<'_>,
         rules: &LockKeyRules,
         (entry, command, arg_count): (&CommandEntry, &[u8], u32),
-        is_guarded: bool,
+        is_enclosed: bool,
     ) -> Option<WritePlan> {
         let command = WriteCommand::parse(entry, &sender.filter.upstream().acl_catalog, command, arg_count as usize)?;
         let (pipelined_calls, callers) = (self.pipelined_calls.as_deref(), RefCell::new(&mut self.callers));
@@ -147,7 +165,7 @@ impl LockClient {
             pipelined_calls,
             callers,
             follows_blocking_command: self.has_used_blocking_command,
-            is_guarded,
+            is_enclosed,
         };
         Some(sender.client.worker.lock_service().write_observer().plan(&source, sender.db(), &command))
     }

@@ -10,7 +10,7 @@ use super::commands::is_named;
 use super::output::{CommandResult, DiscardSink, error_reply};
 use super::tracking::{Tracking, TrackingEvent, TrackingOptions};
 use super::transaction::Transaction;
-use crate::cluster::stream::Framing;
+use crate::cluster::stream::{Framing, RepliesBeforeExec};
 use crate::link::{ClusterRouter, ReplySink, RetryPolicy};
 use crate::wire::command_bytes;
 use lockgate_resp::protocol::args::args;
@@ -127,7 +127,12 @@ impl ClusterConnection {
                 let framing = Framing { is_untracked: tracking.is_command_untracked(), discarded_replies };
                 self.transaction = None;
                 let sink = self.wait_for_dedicated_capacity().await?;
-                self.ensure_dedicated_stream().send_transaction(&commands, slot, framing, &sink);
+                self.ensure_dedicated_stream().send_transaction(
+                    &commands,
+                    slot,
+                    (framing, RepliesBeforeExec::Sent),
+                    &sink,
+                );
                 return Ok(true);
             }
             Some(transaction) if transaction.is_local() => {

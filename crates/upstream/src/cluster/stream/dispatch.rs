@@ -40,7 +40,9 @@ impl ClusterStream {
         while at < requests.len() {
             let (rest, command_seq) = (&requests[at..], state.queue.next_seq());
             let (length, slot, reply_state) = match peek_command(rest) {
-                Some((name, key, length)) if keyed_name == Some(name) || is_first_arg_only_key(&known.table, name) => {
+                Some((name, key, length))
+                    if keyed_name == Some(name) || known.table.find(name).is_some_and(is_first_arg_only_key) =>
+                {
                     keyed_name = Some(name);
                     (length, Some(Slot::for_key(key)), ReplyState::Pending)
                 }

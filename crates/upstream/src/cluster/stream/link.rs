@@ -10,11 +10,12 @@ use tokio::time::Instant;
 use super::ClusterStream;
 use super::dispatch::Checks;
 use super::node_pipeline::NodePipeline;
-use super::queue::SendOptions;
+use super::queue::{Framing, SendOptions};
+use super::tracked::RepliesBeforeExec;
 use crate::cluster::nodes::SILENCE_CHECK_INTERVAL;
 use crate::cluster::slot::Slot;
 use crate::epoch::SlotState;
-use crate::link::{ClusterRouter, Link, MovePolicy, ReplySink, RetryPolicy};
+use crate::link::{ClusterRouter, Link, MovePolicy, ReplySink, RetryPolicy, Transaction};
 use crate::links::ServerLinks;
 
 impl ClusterStream {
@@ -62,6 +63,12 @@ impl ClusterRouter for Rc<ClusterStream> {
     fn send(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, fail_fast: bool) {
         let epochs_left = if fail_fast { self.epochs_left() } else { None };
         self.send_batch(requests, sink, SendOptions { fail_fast, awaits_recovery: false, epochs_left });
+    }
+
+    fn send_whole_transaction(&self, transaction: &Transaction<'_>, sink: &Rc<dyn ReplySink>) {
+        let framing = Framing { is_untracked: false, discarded_replies: transaction.count as usize - 1 };
+        let commands = [transaction.before_exec, transaction.exec].concat();
+        self.send_transaction(&commands, transaction.slot, (framing, RepliesBeforeExec::Owed), sink);
     }
 
     fn send_to_recovered(&self, requests: &[u8], sink: &Rc<dyn ReplySink>) {

@@ -26,6 +26,7 @@ use self::pushes::InvalidationsToResend;
 pub(super) use self::queue::Framing;
 use self::queue::{ReplyQueue, ReplyState, SubrequestId};
 use self::retry_schedule::RetrySchedule;
+pub(super) use self::tracked::RepliesBeforeExec;
 use super::control::ClientControlCommand;
 use super::flush::DeferredFlush;
 use super::map::SlotMap;

@@ -41,8 +41,8 @@ pub(super) struct NodePipeline {
     pub partial_error_reply: Vec<u8>,
     /// The next reply is that to the setup command.
     pub is_setup_pending: bool,
-    /// The first error among the discarded replies since the last awaited one.
-    pub discarded_error: Option<Vec<u8>>,
+    /// The discarded replies since the last awaited one, beginning with the first error.
+    pub discarded_replies: Vec<Vec<u8>>,
 }
 
 impl NodePipeline {
@@ -59,7 +59,7 @@ impl NodePipeline {
             scanner,
             partial_error_reply,
             is_setup_pending: false,
-            discarded_error: None,
+            discarded_replies: Vec::new(),
         }
     }
 
@@ -78,7 +78,7 @@ impl NodePipeline {
 
     /// Forgets a broken upstream link, and discards any partly received reply.
     pub(super) fn forget_link(&mut self) {
-        (self.link, self.scanner, self.partial_error_reply, self.discarded_error) = Default::default();
+        (self.link, self.scanner, self.partial_error_reply, self.discarded_replies) = Default::default();
     }
 
     /// Handles the error reply to the setup command or to another discarded request.
@@ -87,7 +87,16 @@ impl NodePipeline {
             // A node whose script has ended would serve reads on this link without tracking them.
             Some(link) if self.is_setup_pending && line.starts_with(b"-BUSY") => link.abort("the node was busy"),
             _ if self.is_setup_pending => {}
-            _ => _ = self.discarded_error.get_or_insert(line),
+            _ => self.discarded_replies.push(line),
+        }
+    }
+
+    /// Handles a piece of a discarded reply that is no error. Those behind an error are rare, and are kept with it.
+    pub(super) fn on_discarded_piece(&mut self, piece: &[u8], is_first: bool) {
+        match self.discarded_replies.last_mut() {
+            Some(_) if is_first => self.discarded_replies.push(piece.to_vec()),
+            Some(reply) => reply.extend_from_slice(piece),
+            None => {}
         }
     }
 

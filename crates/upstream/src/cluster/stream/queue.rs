@@ -101,6 +101,8 @@ pub(super) enum ReplyState {
     Complete(Vec<u8>),
     /// A background task is computing the reply.
     Computing,
+    /// A command of a transaction gets this reply, unless it is rejected. Only the reply to `EXEC` shows that no redirect follows.
+    BeforeExec(&'static [u8]),
     /// No reply will arrive; `true` if part of it was already delivered.
     Lost(Box<ReplyLoss>, bool),
     /// The reply is merged from the replies to several requests.
@@ -455,6 +457,11 @@ impl ReplyQueue {
         while let Some(front) = self.entries.front() {
             match front.reply_state {
                 ReplyState::Short(_) => self.deliver_short_replies(),
+                ReplyState::BeforeExec(_) => {
+                    if !self.settle_transaction() {
+                        break;
+                    }
+                }
                 ReplyState::Complete(_) | ReplyState::Buffering(_) | ReplyState::Lost(..) => {
                     match self.set_reply_state(self.front_seq, ReplyState::Streaming) {
                         Some(ReplyState::Complete(reply)) => self.deliver_front(true, |sink| sink.deliver(&reply, 1)),
@@ -471,6 +478,37 @@ impl ReplyQueue {
         if !self.backpressure_wakers.is_empty() {
             self.backpressure_wakers.drain(..).for_each(Waker::wake);
         }
+    }
+
+    /// Gives the commands of the first batch, a transaction, their replies. Returns `false` while its `EXEC` has none.
+    fn settle_transaction(&mut self) -> bool {
+        let exec = self.index_of(self.batches[0].end_seq - 1);
+        let loss = match &self.entries[exec].reply_state {
+            ReplyState::Pending => return false,
+            ReplyState::Lost(loss, _) => Some(loss.clone()),
+            _ => None,
+        };
+        let replies = &mut self.batches[0].replies;
+        for entry in self.entries.range_mut(..exec) {
+            let ReplyState::BeforeExec(reply) = entry.reply_state else { continue };
+            replies.extend_from_slice(reply);
+            let stored = ReplyState::Short(replies.len() - reply.len()..replies.len());
+            entry.reply_state = loss.clone().map_or(stored, |loss| ReplyState::Lost(loss, false));
+        }
+        true
+    }
+
+    /// Gives the commands before `exec` the last `replies` that its node has sent. Returns `false` if the client is owed none of them.
+    pub(super) fn set_replies_before_exec(&mut self, exec: u64, replies: Vec<Vec<u8>>) -> bool {
+        let mut is_owed = false;
+        for (command, reply) in (0..exec).rev().zip(replies.into_iter().rev()) {
+            if !matches!(self.reply_state(command), Some(ReplyState::BeforeExec(_))) {
+                break;
+            }
+            self.set_reply_state(command, ReplyState::Complete(reply));
+            is_owed = true;
+        }
+        is_owed
     }
 
     /// Joins the consecutive short replies at the front of the queue, and delivers them in one write.

@@ -18,6 +18,7 @@ use lockgate_resp::protocol::args::args;
 pub(super) const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REDIRECT_LOOP_ERROR: &[u8] =
     b"-CLUSTERDOWN the cluster nodes disagree on which one serves this key; try again\r\n";
+const ABORTED_ERROR: &[u8] = b"-EXECABORT Transaction discarded because of previous errors.\r\n";
 
 impl StreamState {
     /// Whether every request still in flight belongs to a command that the client already has an answer to.
@@ -63,7 +64,10 @@ impl ClusterStream {
             }
         };
         if !retries.add(queue, part_id, mode, limit) {
-            self.on_reply(queue, part_id, last_reply, true, sender);
+            let queued_count = queue.framing_of(part_id).discarded_replies.saturating_sub(1);
+            let is_aborted =
+                queue.set_replies_before_exec(part_id.command_seq, vec![last_reply.to_vec(); queued_count]);
+            self.on_reply(queue, part_id, if is_aborted { ABORTED_ERROR } else { last_reply }, true, sender);
         }
     }
 

@@ -5,7 +5,7 @@ use std::rc::{Rc, Weak};
 use std::task::Waker;
 
 use super::node_pipeline::{DedicatedLinkSetup, NodePipeline, SetupCommand};
-use super::queue::RETAINED_QUEUE_CAPACITY;
+use super::queue::{RETAINED_QUEUE_CAPACITY, ReplyQueue, SubrequestId};
 use super::{ClusterStream, StreamState};
 use crate::cluster::nodes::ClusterNode;
 use crate::cluster::redirect::Redirect;
@@ -64,11 +64,8 @@ impl ReplySink for NodeReplySink {
         self.with_stream_state(|stream, StreamState { queue, pipelines, retries, .. }, at| {
             let (pipeline, sender) = (&mut pipelines[at], &self.node.address);
             while let (Some(kind), Some(&part_id)) = (bytes.first(), pipeline.in_flight.front()) {
-                let is_error = if pipeline.scanner.is_between_frames() {
-                    *kind == b'-'
-                } else {
-                    !pipeline.partial_error_reply.is_empty()
-                };
+                let is_first = pipeline.scanner.is_between_frames();
+                let is_error = if is_first { *kind == b'-' } else { !pipeline.partial_error_reply.is_empty() };
                 // Cannot fail: the upstream link has already parsed these bytes.
                 let Ok((length, is_complete)) = pipeline.scanner.scan_one_frame(bytes) else { break };
                 let piece;
@@ -81,18 +78,18 @@ impl ReplySink for NodeReplySink {
                     let line = is_complete.then(|| std::mem::take(&mut pipeline.partial_error_reply));
                     match (line, part_id) {
                         (Some(line), Some(part_id)) => {
-                            let cause = pipeline
-                                .discarded_error
-                                .take()
-                                .filter(|_| queue.framing_of(part_id).discarded_replies > 0);
-                            stream.on_error_reply(queue, retries, part_id, &explain_abort(line, cause, sender), sender);
+                            let earlier = std::mem::take(&mut pipeline.discarded_replies);
+                            let line = explain_abort(queue, part_id, (earlier, line), sender);
+                            stream.on_error_reply(queue, retries, part_id, &line, sender);
                         }
                         (Some(line), None) => pipeline.on_discarded_error(line),
                         (None, _) => {}
                     }
                 } else if let Some(part_id) = part_id {
-                    pipeline.discarded_error = None;
+                    pipeline.discarded_replies.clear();
                     stream.on_reply(queue, part_id, piece, is_complete, sender);
+                } else {
+                    pipeline.on_discarded_piece(piece, is_first);
                 }
                 pipeline.is_setup_pending &= !is_complete;
             }
@@ -137,12 +134,25 @@ impl ReplySink for NodeReplySink {
     }
 }
 
-/// The error of a transaction that was aborted because a queued command got the error `cause`. A redirect applies to all its commands.
-fn explain_abort(line: Vec<u8>, cause: Option<Vec<u8>>, sender: &Address) -> Vec<u8> {
-    match cause.filter(|_| line.starts_with(b"-EXECABORT")) {
-        Some(cause) if Redirect::parse(&cause, sender).is_some() => cause,
-        Some(cause) => [b"-EXECABORT Transaction discarded because of: ", &cause[1..]].concat(),
-        None => line,
+/// The error for the request `exec`, which has got `line`. If it is a transaction, `earlier` has the replies to its other commands from the
+/// first error on. A redirect of one of them applies to all.
+fn explain_abort(
+    queue: &mut ReplyQueue,
+    exec: SubrequestId,
+    (earlier, line): (Vec<Vec<u8>>, Vec<u8>),
+    sender: &Address,
+) -> Vec<u8> {
+    let count = queue.framing_of(exec).discarded_replies;
+    let is_final = count > 0 && Redirect::parse(&line, sender).is_none();
+    let Some(cause) = earlier.first().filter(|_| is_final).cloned() else { return line };
+    // If `MULTI` itself was refused, the commands have run.
+    let is_aborted = line.starts_with(b"-EXECABORT") && earlier.len() < count;
+    if let Some(redirect) = earlier.iter().find(|reply| is_aborted && Redirect::parse(reply, sender).is_some()) {
+        return redirect.clone();
+    }
+    match queue.set_replies_before_exec(exec.command_seq, earlier) || !is_aborted {
+        true => line,
+        false => [b"-EXECABORT Transaction discarded because of: ", &cause[1..]].concat(),
     }
 }
 

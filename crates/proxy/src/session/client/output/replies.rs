@@ -6,21 +6,30 @@ use std::task::Waker;
 
 use super::queue::{OutOfStep, Position};
 use super::writer::{BIG_REPLY_BYTES, ClientOutput, EnteredCommands, LastRun, OutputState};
-use lockgate_upstream::link::{Link, ReplyLoss, ReplySink};
+use lockgate_upstream::link::{Link, ReplyLoss, ReplySink, Transaction};
 
 impl ClientOutput {
     /// Sends `count` complete commands on a shared link.
     #[inline]
     pub fn forward(self: &Rc<Self>, link: &Link, commands: &[u8], count: u32) {
+        link.send(commands, &self.run_on(link, count), count);
+    }
+
+    pub fn forward_transaction(self: &Rc<Self>, link: &Link, transaction: &Transaction<'_>) {
+        link.send_transaction(transaction, &self.run_on(link, transaction.count));
+    }
+
+    /// Enters `count` commands that are about to be sent on `link`.
+    #[inline]
+    fn run_on(self: &Rc<Self>, link: &Link, count: u32) -> Rc<dyn ReplySink> {
         let link_address = std::ptr::from_ref(link).addr();
-        let sink = self.extend_last_run(link_address, count).unwrap_or_else(|| {
+        self.extend_last_run(link_address, count).unwrap_or_else(|| {
             let place = self.enter(count);
             let position = place.position;
             let sink: Rc<dyn ReplySink> = Rc::new(ReplyRun(place));
             self.last_run.replace(Some(LastRun { sink: Rc::downgrade(&sink), position, link_address }));
             sink
-        });
-        link.send(commands, &sink, count);
+        })
     }
 
     /// Adds commands to the latest run, if nothing has come since. Only the replies of one link arrive in order.

@@ -64,7 +64,7 @@ async fn set_reply_mode(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -
         return Err(SerialError::Reply(reply));
     }
     if mode != ReplyMode::On {
-        conn.acquire_dedicated_link(DedicatedReason::ReplyMode).await??;
+        conn.acquire_dedicated_link(DedicatedReason::ReplyMode, None).await??;
     }
     if let Some(dedicated) = conn.dedicated_mut() {
         dedicated.state.modes.set_reply_mode(mode);
@@ -109,7 +109,7 @@ pub async fn prepare_tracking_redirect(conn: &mut Connection, args: &[&[u8]]) ->
     let Some(target) = conn.worker().registry().find(redirect.target_id).filter(|_| is_permitted) else {
         return Ok(Some(reply));
     };
-    if target.id != conn.info().id || conn.acquire_dedicated_link(DedicatedReason::Tracking).await?.is_ok() {
+    if target.id != conn.info().id || conn.acquire_dedicated_link(DedicatedReason::Tracking, None).await?.is_ok() {
         target.require_dedicated_link();
         let limit = conn.worker().links().settings().connect_timeout;
         // A timeout is ignored here. The command fails later if the target still has no link.
