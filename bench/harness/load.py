@@ -3,10 +3,13 @@
 import csv
 import itertools
 import json
+import os
+import signal
 import subprocess
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from servers.ports import HOST
@@ -18,7 +21,7 @@ from .machine import ROOT, cpu_us
 from .nodes import LEASE_MS, OWNER
 from .rounds import Figures
 
-DRIVER = ROOT / "target/driver/release/lock-driver"
+DRIVERS = ROOT / "target/driver/release"
 # A redis-benchmark that cannot connect tries for ever.
 BENCHMARK_TIMEOUT_S = 120
 PIPELINE_DEPTH = 1000
@@ -70,10 +73,12 @@ def hold_locks(node: Process, numbers: range) -> None:
 
 
 class Driver:
-    """A process of bench/driver that has connected."""
+    """A load generator that has connected. It reads `first_line` before that."""
 
-    def __init__(self, process: subprocess.Popen[str]) -> None:
+    def __init__(self, process: subprocess.Popen[str], first_line: str) -> None:
         self.process = process
+        if first_line:
+            print(first_line, file=process.stdin, flush=True)
         self.read_line()
 
     def read_line(self) -> str:
@@ -87,17 +92,26 @@ class Driver:
         return json.loads(self.read_line())
 
 
+def driver_path(name: str) -> Path:
+    """One of the programs of bench/driver."""
+    if not (DRIVERS / name).is_file():
+        raise Failure(f"{DRIVERS / name} is missing; run `make bench-tools`")
+    return DRIVERS / name
+
+
 @contextmanager
-def start_driver(client: str, target: Target, *arguments: object) -> Iterator[Driver]:
-    """`client` names one of the driver's lock systems."""
-    if not DRIVER.is_file():
-        raise Failure(f"{DRIVER} is missing; run `make bench-tools`")
-    command = [str(DRIVER), client, target.addresses, *map(str, arguments)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+def start_generator(command: Sequence[object], first_line: str = "") -> Iterator[Driver]:
+    with subprocess.Popen([*map(str, command)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, process_group=0) as process:
         try:
-            yield Driver(process)
+            yield Driver(process, first_line)
         finally:
-            process.kill()
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def start_driver(client: str, target: Target, *arguments: object) -> AbstractContextManager[Driver]:
+    """`client` names one of the driver's lock systems."""
+    return start_generator([driver_path("lock-driver"), client, target.addresses, *arguments])
 
 
 def drive(client: str, target: Target, seconds: float, *, clients: int, keys: int, hold_ms: int = 0, rate: int = 0) -> Figures:

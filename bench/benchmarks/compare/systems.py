@@ -18,7 +18,6 @@ from . import peers
 STALL_S = 0.2
 # A key like those of bench/driver.
 DRIVER_KEY = "lock:0"
-FAIR_HOLD = '[[lock_keys]]\nmatch = "*"\nfair = true\nfair_hold = "250ms"\n'
 CLUSTER_FAILOVER = ("--cluster-node-timeout", 1000, "--cluster-replica-validity-factor", 0)
 
 # Kills the master, the primary or the leader, and returns where the clients go once another has taken over.
@@ -43,10 +42,6 @@ def _direct(_cleanup: ExitStack, _binary: Path, upstream: Topology) -> Target:
 
 def _fair_nodes(cleanup: ExitStack, binary: Path, upstream: Topology) -> Target:
     return Target(start_nodes(cleanup, binary, upstream, library_key=DRIVER_KEY, arguments=FAIR), upstream.masters)
-
-
-def _holding_nodes(cleanup: ExitStack, binary: Path, upstream: Topology) -> Target:
-    return Target(start_nodes(cleanup, binary, upstream, library_key=DRIVER_KEY, config=FAIR_HOLD), upstream.masters)
 
 
 def _on(topology: Callable[[ExitStack], Topology], front: Front) -> Callable[[ExitStack, Path], Target]:
@@ -127,7 +122,7 @@ def _consensus(name: str, kind: type[peers.Member], *version_command: str) -> Sy
 ALL = (
     System("Lockgate, `LOCK.*`", "lockgate", _on(OneServer, _fair_nodes), partial(_with_sentinel, _fair_nodes)),
     System("Lockgate, `LOCK.*`, cluster", "lockgate", _on(Cluster, _fair_nodes), _cluster_with_replica),
-    System("Lockgate, `SET NX`", "set-nx", _on(OneServer, _holding_nodes), partial(_with_sentinel, _holding_nodes)),
+    System("Lockgate, `SET NX`", "set-nx", _on(OneServer, _fair_nodes), partial(_with_sentinel, _fair_nodes)),
     System("Redis, `SET NX`", "set-nx", _on(OneServer, _direct), partial(_with_sentinel, _direct)),
     System("Redlock", "redlock", _on(Quorum, _direct), _redlock_with_restart),
     System(

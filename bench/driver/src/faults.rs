@@ -7,8 +7,6 @@ use serde_json::json;
 
 use crate::{LockClient, read_line, split_addresses};
 
-/// A client with a lease below this ties its locks to its connection, where the system offers that.
-pub const SHORT_LEASE_MS: u64 = 30_000;
 /// A key that no load uses.
 const HELD_KEY: u32 = u32::MAX;
 const NEW_LOCK_INTERVAL: Duration = Duration::from_millis(5);

@@ -45,10 +45,6 @@ impl Lockgate {
     async fn request(&mut self, key: u32, wait_ms: u64) -> Result<Option<u64>> {
         let mut command = cmd("LOCK.ACQUIRE");
         command.arg(key_name(key)).arg(&self.owner).arg("TTL").arg(self.lease_ms).arg("WAIT").arg(wait_ms);
-        // With a short lease, the holder is about to be killed.
-        if self.lease_ms < crate::faults::SHORT_LEASE_MS {
-            command.arg("EPHEMERAL");
-        }
         Ok(command.query_async(&mut self.connection).await?)
     }
 }

@@ -27,11 +27,13 @@ LOG_CONNECTIONS = ["log global", "option logasap", 'log-format "connection to %s
 
 
 class HAProxy(Process):
-    """Gives each new connection to the next backend. It listens on `binds`, in HAProxy's syntax, or else on `port`."""
+    """Gives each new connection to the next backend, unless `rules` choose one. It listens on `binds`, in HAProxy's syntax, or else on `port`."""
 
-    def __init__(self, cleanup: ExitStack, backend_ports: Mapping[str, int], binds: Sequence[str] = (), *, counts_connections: bool = False) -> None:
+    def __init__(
+        self, cleanup: ExitStack, backend_ports: Mapping[str, int], binds: Sequence[str] = (), *, counts_connections: bool = False, rules: Sequence[str] = ()
+    ) -> None:
         self._binds = binds
-        self._lines = [*(LOG_CONNECTIONS if counts_connections else []), *(f"server {name} {HOST}:{port}" for name, port in backend_ports.items())]
+        self._lines = [*(LOG_CONNECTIONS if counts_connections else []), *rules, *(f"server {name} {HOST}:{port}" for name, port in backend_ports.items())]
         super().__init__(cleanup)
 
     def count_connections(self) -> Counter[str]:

@@ -1,14 +1,12 @@
-"""Measures forwarded commands through Lockgate, HAProxy in TCP mode and twemproxy, in front of one Redis."""
+"""`GET` on one Redis: directly, and through Lockgate, HAProxy and twemproxy."""
 
-import argparse
 import functools
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from statistics import median
 
-from harness import command, machine
-from harness.command import Options, Part
+from harness.command import Options
 from harness.load import Target, redis_benchmark
 from harness.nodes import start_node
 from harness.report import judged, table
@@ -110,11 +108,3 @@ def measure(options: Options) -> str:
         table(("load", *ROUTES[1:]), costs, "CPU of the proxy itself, µs per request"),
         latency,
     ])
-
-
-def versions(_: Options) -> list[str]:
-    return [f"HAProxy {machine.version('haproxy', '-v')}", f"twemproxy {machine.version('nutcracker', '--version')}"]
-
-
-def main(parser: argparse.ArgumentParser) -> int:
-    return command.run(parser, {"proxies": Part(measure, versions)})
