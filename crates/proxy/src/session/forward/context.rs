@@ -82,3 +82,8 @@ pub fn wait_for_replies(output: &ClientOutput, pending: u64) -> ForwardResult {
     output.wake_at_pending_count(pending);
     Err(ForwardStop::Wait)
 }
+
+#[inline]
+pub fn is_canonical_frame(frame: &RequestFrame) -> bool {
+    frame.is_multibulk && !frame.has_non_crlf_ending && !frame.has_reserved_arg
+}

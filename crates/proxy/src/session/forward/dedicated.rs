@@ -4,8 +4,8 @@
 use std::task::Context;
 
 use super::big_request::{BIG_REQUEST_BYTES, BigRequestAcl, check_buffer_limit};
-use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, wait_for_replies};
-use super::shared::{SharedForwarder, is_canonical_frame};
+use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, is_canonical_frame, wait_for_replies};
+use super::shared::SharedForwarder;
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::may_stream_reserved_key;

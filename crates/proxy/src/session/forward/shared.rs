@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use super::big_request::{BIG_REQUEST_BYTES, BigRequestAcl, check_buffer_limit};
-use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, wait_for_replies};
+use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, is_canonical_frame, wait_for_replies};
 use super::transaction::WholeTransaction;
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
@@ -440,11 +440,6 @@ impl SharedForwarder<'_> {
             output.wake_at_pending_count(pending);
         }
     }
-}
-
-#[inline]
-pub fn is_canonical_frame(frame: &RequestFrame) -> bool {
-    frame.is_multibulk && !frame.has_non_crlf_ending && !frame.has_reserved_arg
 }
 
 /// Why a command is not forwarded together with the commands before it.

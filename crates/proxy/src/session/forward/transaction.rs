@@ -2,8 +2,7 @@
 
 use smallvec::SmallVec;
 
-use super::context::ForwardContext;
-use super::shared::is_canonical_frame;
+use super::context::{ForwardContext, is_canonical_frame};
 use crate::session::locks::{LockClient, Route, Sender};
 use lockgate_acl::AuthorizedFrame;
 use lockgate_resp::commands::{CommandEntry, ConnectionEffect, Handling};
