@@ -111,6 +111,11 @@ fn with_when_away_error_the_client_is_told_and_keeps_its_connection() {
         let Reply::Error(says) = &reply else { panic!("{reply:?}") };
         assert!(!says.contains("unknown") && !says.contains("may or may not"), "it was never sent: {says}");
     }
+    for first in ["MULTI", "WATCH k", "SELECT 1"] {
+        let mut wire = fixture.client();
+        wire.send(format!("{first}\r\nSET behind x\r\n").as_bytes());
+        assert_eq!(wire.read_until_closed(Duration::from_secs(60)).unwrap(), b"", "what follows {first} depends on it");
+    }
     fixture.server.restart();
     for wire in &mut all {
         assert_eq!(wire.run("SET k v"), OK());

@@ -95,8 +95,20 @@ pub async fn run_serially(
     }
     match parsed {
         Some(parsed) => Box::pin(run_local_command(conn, locks, LocalCommand::Lock, &command, Some(parsed))).await,
-        None => route_serial_command(conn, locks, &command, &frame, plan).await,
+        None => match route_serial_command(conn, locks, &command, &frame, plan).await {
+            // The commands behind it would run in the wrong database, or outside their transaction, if the upstream returned.
+            Err(SerialError::Unavailable(_))
+                if !conn.input.buffered().is_empty() && governs_later_commands(&command[frame.name_range.clone()]) =>
+            {
+                Err(SerialError::Close(Vec::new()))
+            }
+            outcome => outcome,
+        },
     }
+}
+
+fn governs_later_commands(name: &[u8]) -> bool {
+    ["multi", "watch", "select"].iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }
 
 /// Runs an authorized command with the first handler that takes it: locks, address hiding, quorum, or plain forwarding.
