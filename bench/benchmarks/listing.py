@@ -15,9 +15,10 @@ from harness.nodes import FAIR, LEASE_MS, OWNER, start_nodes
 from harness.report import table
 from harness.rounds import Figures, Rounds
 from servers.topologies import OneServer
-from servers.wire import request
+from servers.wire import Connection, request
 
 LOCKS = 20
+POPULATE_TIMEOUT_S = 300
 # The arguments of the nodes, and the keys of a library's locks.
 RULES = {"default rules": ((), "lock:order:{}"), "`--fair '*'`": (FAIR, "order:{}")}
 
@@ -25,9 +26,10 @@ RULES = {"default rules": ((), "lock:order:{}"), "`--fair '*'`": (FAIR, "order:{
 def _sample(options: Options, rules: str, cache_keys: int, seconds: int) -> Figures:
     arguments, library_key = RULES[rules]
     with ExitStack() as cleanup:
-        upstream = OneServer(cleanup)
+        upstream = OneServer(cleanup, "--enable-debug-command", "yes")
         [redis] = upstream.masters
-        pipeline(redis.port, (request("SET", f"cache:page:{number}", "<p>page</p>") for number in range(cache_keys)), b"+OK")
+        with Connection(redis.port, POPULATE_TIMEOUT_S) as connection:
+            connection.run("DEBUG", "POPULATE", cache_keys, "cache:page")
         nodes = start_nodes(cleanup, options.binary, upstream, library_key=library_key.format(0), arguments=arguments, has_admin=True)
         for number in range(LOCKS // 2):
             port = nodes[number % 2].port
