@@ -47,8 +47,6 @@ pub(super) fn read_lock_page_with_gaps(
 /// the scan is finished only if it finds more.
 pub(super) struct LockScan {
     time_limit: Duration,
-    /// The time limit holds even if later pages have locks.
-    is_strict: bool,
     /// Where the last scan ran out of time. The next one searches on from there.
     resume_at: Option<Vec<u8>>,
     has_later_locks: bool,
@@ -59,11 +57,7 @@ pub(super) struct LockScan {
 impl LockScan {
     /// A scan that ends after `time_limit`, unless pages behind the first have locks.
     pub(super) fn while_finding(time_limit: Duration) -> LockScan {
-        LockScan { time_limit, is_strict: false, resume_at: None, has_later_locks: false, has_covered_all: false }
-    }
-
-    pub(super) fn within(time_limit: Duration) -> LockScan {
-        LockScan { is_strict: true, ..LockScan::while_finding(time_limit) }
+        LockScan { time_limit, resume_at: None, has_later_locks: false, has_covered_all: false }
     }
 
     /// `read_page` adds the locks of the page at a cursor to the list, and returns the next cursor. Returns whether the list is complete.
@@ -90,7 +84,7 @@ impl LockScan {
                 self.has_covered_all = true;
                 return Ok(true);
             };
-            if Instant::now() >= deadline && (self.is_strict || !(must_finish || self.has_later_locks)) {
+            if Instant::now() >= deadline && !must_finish && !self.has_later_locks {
                 self.resume_at = Some(next);
                 return Ok(self.has_covered_all);
             }
@@ -129,6 +123,5 @@ mod tests {
         assert_eq!(run(&mut scan, &pages), ("a".to_owned(), false, 2));
         assert_eq!(run(&mut scan, &pages), ("abc".to_owned(), true, 6));
         assert_eq!(run(&mut scan, &pages), ("abc".to_owned(), true, 5));
-        assert_eq!(run(&mut LockScan::within(Duration::ZERO), &["a", "b", "c"]), ("ab".to_owned(), false, 2));
     }
 }

@@ -216,9 +216,11 @@ pub(super) fn fetch_snapshot(
     }
     fetch_locks(client, &mut snapshot, now_ms, scan)?;
     if let Ok(Value::Array(deadlocks)) = decode(&client.call(&[b"LOCK.DEADLOCKS"])?) {
-        snapshot.deadlock_count = Some(deadlocks.len() as u64);
+        snapshot.deadlock_count = Some(deadlocks.iter().filter_map(|found| map_u64(found, "when")).count() as u64);
+        snapshot.silent_nodes.extend(deadlocks.iter().flat_map(missing_nodes));
     }
-    (snapshot.wait_for_edges, snapshot.wait_graph_error) = fetch_list(client, &[b"LOCK.GRAPH"], parse_wait_edge)?;
+    let (edges, error) = fetch_list(client, &[b"LOCK.GRAPH"], parse_wait_edge)?;
+    (snapshot.wait_for_edges, snapshot.wait_graph_error) = (edges.into_iter().flatten().collect(), error);
     (snapshot.freezes, snapshot.freeze_list_error) = fetch_list(client, &[b"LOCK.FREEZES"], FreezeRow::parse)?;
     add_free_frozen_keys(&mut snapshot);
     if snapshot.is_lock_list_truncated {
@@ -304,7 +306,7 @@ fn fetch_locks(
     let options: &[&[u8]] = if scan.is_some() { &[] } else { &[b"NOSCAN"] };
     let mut read_page = |cursor: &[u8], locks: &mut Vec<LockRow>| {
         let visit = |lock: &Value<'_>| {
-            silent_nodes.extend(map_items(lock, "missing_nodes").iter().filter_map(Value::as_bytes).map(escape));
+            silent_nodes.extend(missing_nodes(lock));
             locks.extend(parse_lock_row(lock, now_ms));
         };
         read_lock_page_with_gaps(client, cursor, options, visit, lock_list_gaps).map_err(Err)?.map_err(Ok)
@@ -382,8 +384,13 @@ fn parse_node_row(value: &Value<'_>, now_ms: u64) -> NodeRow {
     }
 }
 
-fn parse_wait_edge(value: &Value<'_>) -> WaitEdge {
+fn missing_nodes(value: &Value<'_>) -> Vec<String> {
+    map_items(value, "missing_nodes").iter().filter_map(Value::as_bytes).map(escape).collect()
+}
+
+/// `None` for an entry that only names missing nodes.
+fn parse_wait_edge(value: &Value<'_>) -> Option<WaitEdge> {
     let [waiter, lock_key, holder] =
         ["waiter", "resource", "holder"].map(|name| map_bytes(value, name).unwrap_or_default());
-    WaitEdge { waiter, lock_key, holder, waited_ms: map_u64(value, "waited").unwrap_or(0) }
+    Some(WaitEdge { waiter, lock_key, holder, waited_ms: map_u64(value, "waited")? })
 }

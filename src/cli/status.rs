@@ -10,7 +10,6 @@ use serde_json::json;
 use super::client::{BlockingClient, ServerTarget};
 use super::freeze::FreezeRow;
 use super::health::NodeHealth;
-use super::lock_list::LockScan;
 use super::output::{CliResult, EXIT_FAILURE, fail, print, print_json};
 use super::snapshot::{LockRow, NodeRow, Snapshot, fetch_snapshot};
 use super::table::{escape_truncated, format_duration_ms, format_table, now_ms};
@@ -18,15 +17,13 @@ use lockgate_telemetry::events::bytes_to_json;
 
 /// Timeout for connecting and for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Counting locks scans the keyspace, which may be mostly data.
-const SCAN_TIME_LIMIT: Duration = Duration::from_secs(2);
 const MAX_CONTENDED_LOCKS: usize = 5;
 const MAX_DETECTED_FAMILIES: usize = 20;
 
 /// Prints the summary. Exits with 1 if the node does not answer or cannot grant locks.
 pub(super) fn print_status(server: &ServerTarget, as_json: bool) -> CliResult {
     let snapshot = connect(server)
-        .and_then(|mut client| fetch_snapshot(&mut client, None, Some(&mut LockScan::within(SCAN_TIME_LIMIT))))
+        .and_then(|mut client| fetch_snapshot(&mut client, None, None))
         .map_err(|error| fail(server.diagnose_error(&error)))?;
     let address = server.to_string();
     if as_json { print_json(status_json(&address, &snapshot)) } else { print(&format_status(&address, &snapshot)) }?;
@@ -63,7 +60,7 @@ fn format_status(address: &str, snapshot: &Snapshot) -> String {
     snapshot.node_list_error.iter().for_each(|error| line("nodes", &format!("unknown: {error}")));
     snapshot.describe_missing_nodes().iter().for_each(|node| line("missing", node));
     line("all nodes", &snapshot.format_totals());
-    snapshot.lock_list_error.iter().for_each(|error| line("", error));
+    snapshot.lock_list_error.iter().chain(&snapshot.lock_list_gaps).for_each(|why| line("", why));
     line("this node", &format!("granted {grant_count}   timed out {timeouts}"));
     for (at, text) in detected_family_lines(snapshot).enumerate() {
         line(if at == 0 { "detected" } else { "" }, &text);
@@ -135,7 +132,7 @@ fn status_json(address: &str, snapshot: &Snapshot) -> serde_json::Value {
         "status": health.map(|health| &health.status), "health_score": health.map(|health| health.score),
         "reasons": health.map(|health| &health.reasons),
         "upstreams": upstreams.collect::<Vec<_>>(), "nodes": nodes.collect::<Vec<_>>(),
-        "locks": snapshot.lock_count(), "waiters": snapshot.waiter_count(), "is_partial": snapshot.is_lock_list_truncated,
+        "locks": snapshot.lock_count(), "waiters": snapshot.waiter_count(), "is_partial": snapshot.is_lock_list_partial(),
         "freezes": freezes, "errors": errors.into_iter().flatten().collect::<Vec<_>>(),
         "deadlocks": snapshot.deadlock_count,
         "missing_nodes": snapshot.lost_nodes.iter().map(|(id, _)| id).chain(&snapshot.silent_nodes).collect::<Vec<_>>(),

@@ -8,7 +8,8 @@ fn restored<const N: usize>(rules: &str, keys: [&str; N]) -> [bool; N] {
     let node = Lockgate::for_server_with(&server, rules);
     let mut wire = node.wire();
     for key in keys {
-        assert_eq!(wire.run(&format!("SET {key} 0123456789abcdef0123 NX PX 600000")).text(), "OK");
+        let condition = if key.ends_with("plain") { "" } else { " NX" };
+        assert_eq!(wire.run(&format!("SET {key} 0123456789abcdef0123 PX 600000{condition}")).text(), "OK");
     }
     server.restart_empty();
     let grants = || matches!(node.wire().run("LOCK.ACQUIRE probe ann"), Reply::Int(_));
@@ -29,8 +30,31 @@ fn a_rule_for_other_keys_leaves_the_default_locks_protected() {
 }
 
 #[test]
+fn a_listed_lock_is_restored_or_counted_whichever_command_has_written_it() {
+    let mut server = RedisServer::start();
+    let node = Lockgate::for_server_with(&server, "lock_keys = [{ match = 'job:*', fair = true }]");
+    let unprotected = |node: &Lockgate| node.wire().run("LOCK.HEALTH").field("unprotected_locks").int();
+    let (mut wire, mut waiter) = (node.wire(), node.wire());
+    // These show only by their waiters.
+    ["SET job:endless ann", "SET job:awaited ann PX 600000"].iter().for_each(|line| drop(wire.run(line)));
+    waiter.ask_line("LOCK.ACQUIRE job:awaited bob WAIT 600000");
+    eventually("both have a holder or are counted", || {
+        assert_eq!(wire.run("SET job:endless 0123456789abcdef NX"), Reply::Nil);
+        (unprotected(&node) == 1 && wire.run("LOCK.INFO job:awaited").field("node") != Reply::Nil).then_some(())
+    });
+    // This node's first write to a lock is a plain one.
+    let other_server = RedisServer::start();
+    let other = Lockgate::for_server_with(&other_server, "");
+    ["SET session:1 ann", "MSET session:2 ann lock:1 ann"].iter().for_each(|line| drop(other.wire().run(line)));
+    assert_eq!(unprotected(&other), 1);
+    server.restart_empty();
+    eventually("it is restored", || (server.wire().run("GET job:awaited") == Reply::bulk("ann")).then_some(()));
+}
+
+#[test]
 fn keys_that_a_rule_calls_data_are_left_alone() {
     let rules = "lock_keys = [{ match = 'account:*', data = true }]";
     assert_eq!(restored(rules, ["account:7:lock", "job:7:lock"]), [false, true]);
+    assert_eq!(restored("", ["lock:plain", "cache:plain"]), [true, false]);
     assert_eq!(restored("lock_keys = []", ["lock:1"]), [false]);
 }

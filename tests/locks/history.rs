@@ -1,6 +1,6 @@
 //! `LOCK.HISTORY`: nodes that are silent or have restarted, who may read it, its memory limit and its metrics.
 
-use lockgate_testkit::{Admin, Lockgate, MultiNodeFixture, RedisServer, Reply, Wire, eventually};
+use lockgate_testkit::{Admin, Lockgate, MultiNodeFixture, Quorum, RedisServer, Reply, ServerKind, Wire, eventually};
 
 fn address(client: &Wire) -> Reply {
     Reply::bulk(client.local_addr().to_string())
@@ -144,13 +144,75 @@ fn a_search_by_time_finds_the_holds_that_went_on_in_memory_and_after_a_restart()
 }
 
 #[test]
+fn a_hold_whose_end_nobody_has_recorded_is_over_after_the_restart_unless_it_was_renewed() {
+    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let file = folder.path().join("audit.jsonl");
+    let start = || Lockgate::for_server_with(&server, &format!("nodes.id = 'n0'\naudit.file = {file:?}"));
+    let mut node = start();
+    let mut ann = node.wire();
+    for key in ["job:ended", "job:held", "job:released"] {
+        ann.run(&format!("LOCK.ACQUIRE {key} ann TTL 2000"));
+        ann.run(&format!("LOCK.EXTEND {key} ann 600000"));
+    }
+    let leases_end = ann.run("LOCK.STATS").field("now").int() + 2000;
+    eventually("the grants are logged", || {
+        std::fs::read_to_string(&file).unwrap().contains("job:released").then_some(())
+    });
+    node.kill();
+    server.wire().run("DEL job:ended");
+    let node = start();
+    let mut client = node.wire();
+    let now = |client: &mut Wire| client.run("LOCK.STATS").field("now").int();
+    let at = now(&mut client).max(leases_end) + 20;
+    eventually("that time is over", || (now(&mut client) > at + 20).then_some(()));
+    client.releases("job:released", "ann");
+    let held = ["job:ended", "job:held", "job:released"]
+        .map(|key| complete_events(&mut client, &format!("{key} SINCE {at} UNTIL {at}")).len());
+    assert_eq!(held, [0, 1, 1]);
+}
+
+#[test]
+fn an_empty_graph_names_a_silent_node() {
+    let fixture = MultiNodeFixture::start_with(ServerKind::Redis70, 2, "nodes.timeout = '60s'");
+    let mut client = fixture.client(0);
+    fixture.suspend(1);
+    for (line, field) in [("LOCK.GRAPH", "waiter"), ("LOCK.DEADLOCKS", "victim")] {
+        let reply = client.run(line);
+        let [notice] = reply.items() else { panic!("{reply:?}") };
+        assert_eq!(
+            (notice.field(field), notice.field("missing_nodes").items()),
+            (Reply::Nil, &[Reply::bulk("n1")][..])
+        );
+    }
+}
+
+#[test]
+fn a_restricted_scan_of_a_quorum_leaves_no_denials() {
+    let quorum = Quorum::with(ServerKind::Redis70, "", "");
+    let mut masters = Vec::from_iter(quorum.masters.iter().map(|master| master.side_wire()));
+    masters.iter_mut().for_each(|master| drop(master.run("ACL SETUSER ann on >pw ~lock:a ~lockgate:* +@all")));
+    let mut client = quorum.lockgate.wire();
+    ["lock:a", "lock:b", "native"].iter().for_each(|key| _ = client.acquires(key, "bob"));
+    client.run("AUTH ann pw");
+    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
+    while keys.is_empty() || cursor != "0" {
+        let page = client.run(&format!("LOCK.LIST {cursor} COUNT 1000"));
+        keys.extend(page.items()[1].items().iter().map(|lock| lock.field("key").text()));
+        keys.dedup();
+        assert_eq!(keys, ["lock:a"]);
+        cursor = page.items()[0].text();
+    }
+    masters.iter_mut().for_each(|master| assert_eq!(master.run("ACL LOG").items(), []));
+}
+
+#[test]
 fn a_full_history_drops_its_oldest_events_and_says_so() {
     let server = RedisServer::start();
     let node =
         Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some("history.memory = '4kb'"));
     let mut ann = node.wire();
     ann.run("LOCK.ACQUIRE old ann TTL 60000");
-    (0..200).for_each(|_| assert_eq!(ann.run("LOCK.ACQUIRE old bob"), Reply::Nil));
+    (0..200).for_each(|number| assert_eq!(ann.run(&format!("LOCK.ACQUIRE old bob{number}")), Reply::Nil));
     assert_eq!(events(&mut ann, "old").len(), 1, "refused attempts take no room");
     for number in 0..100 {
         ann.run(&format!("LOCK.ACQUIRE k owner{number}"));

@@ -101,10 +101,10 @@ fn leaders_and_first_locks_of_several_keys_survive_an_empty_restart() {
 
 #[test]
 fn an_attempt_on_several_keys_overtakes_no_waiter_of_any() {
-    let deployment = deploy(&["--fair", "job:*"], "");
-    assert_succeeds(
-        client_script("several-keys.mjs").args(deployment.nodes.iter().map(|node| node.port().to_string())),
-    );
+    let deployment = deploy(&["--fair", "job:*"], "lock_keys = [{ match = 'queued:*', wait = '60s' }]");
+    for script in ["several-keys.mjs", "queued-keys.mjs"] {
+        assert_succeeds(client_script(script).args(deployment.nodes.iter().map(|node| node.port().to_string())));
+    }
 }
 
 #[test]

@@ -108,6 +108,35 @@ fn each_way_of_locking_has_the_same_totals_in_every_report() {
 }
 
 #[test]
+fn a_wait_that_alternates_between_nodes_or_sleeps_in_blpop_is_counted_once() {
+    let fixture = two_nodes("nodes.timeout = '60s'");
+    let (mut holder, mut sleeper, mut pool) =
+        (fixture.client(0), fixture.client(1), [0, 1].map(|at| fixture.client(at)));
+    let set_nx = |name: &str| format!("SET lock:{name} 0123456789abcdef NX PX 600000");
+    ["lock:sleeping", "lock:polling", "repeating"].iter().for_each(|key| _ = holder.acquires(key, "ann"));
+    assert_eq!(sleeper.run(&set_nx("sleeping")), Reply::Nil);
+    sleeper.ask_line("BLPOP signal 6");
+    for turn in 0..8 {
+        assert_eq!(pool[turn % 2].run(&set_nx("polling")), Reply::Nil);
+        assert_eq!(pool[turn % 2].run("LOCK.ACQUIRE repeating bob WAIT 100"), Reply::Nil);
+    }
+    holder.releases("lock:polling", "ann");
+    assert_eq!(pool[0].run(&set_nx("polling")).text(), "OK");
+    holder.releases("lock:sleeping", "ann");
+    sleeper.reply();
+    assert_eq!(sleeper.run(&set_nx("sleeping")).text(), "OK");
+    await_metric(&fixture, "lock_wait_seconds_count", 3.0);
+    for (key, counts, waited_ms) in
+        [("lock:sleeping", [1, 0, 0], 5900), ("lock:polling", [1, 0, 0], 790), ("repeating", [0, 1, 0], 790)]
+    {
+        let kind = kind(&fixture, key);
+        assert_eq!(["contended", "timeouts", "refused"].map(|name| kind.field(name).int()), counts, "{kind:?}");
+        assert!(kind.field("waited").int() >= waited_ms, "{kind:?}");
+    }
+    assert_eq!(metric(&fixture, "lock_results_total"), metric(&fixture, "lock_requests_total"));
+}
+
+#[test]
 fn a_hold_that_is_renewed_or_ended_through_another_node_is_counted_once() {
     let fixture = two_nodes("nodes.timeout = '60s'");
     let (mut granting, mut other) = (fixture.client(0), fixture.client(1));

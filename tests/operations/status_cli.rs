@@ -46,6 +46,7 @@ fn top_scans_only_when_asked_and_names_a_lost_node() {
     let mut monitor = nodes.server.wire();
     monitor.run("MONITOR");
     assert_eq!(shown(&run("top", &nodes.nodes[0], &[]).1), [true, false]);
+    assert!(status(&nodes.nodes[0], &[]).1.contains("locks 1 "));
     direct.run("ECHO end");
     let mut lines = std::iter::repeat_with(|| monitor.reply().text()).take_while(|line| !line.contains(r#""ECHO""#));
     assert_eq!(lines.find(|line| line.contains(r#""SCAN""#) && !line.contains("lockgate:")), None);

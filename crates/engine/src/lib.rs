@@ -33,6 +33,7 @@ pub use lockgate_locks::wait_queues::failpoint;
 pub use lockgate_node::error::{LockError, RESERVED_KEY_ERROR};
 pub use lockgate_node::peers::{DirectoryEntry, DiscoveryClients, DiscoveryState, Membership, PeerConfigSync, signing};
 pub use lockgate_node::reply::LockReply;
+pub use lockgate_node::sessions::SessionState;
 pub use lockgate_node::settings::{
     ConnectionPermit, DeadlockMode, FailoverSettings, LiveSetting, LockKeyRule, LockKeyRules, LockLimits, LockSettings,
     MasterMode, ReloadableRules, RuleCounts, RuleEffect, UserLimits, UserQuota,

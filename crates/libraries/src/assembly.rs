@@ -44,6 +44,7 @@ impl Libraries {
             holds: holds.clone(),
             stream: stream.clone(),
             wait_queues: wait_queues.clone(),
+            waiters: calls.waiters.clone(),
         });
         let adoption = Arc::new(Adoption {
             node: node.clone(),

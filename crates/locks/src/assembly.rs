@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_node::Node;
-use lockgate_node::peers::RpcRequest;
+use lockgate_node::peers::{RpcRequest, WaitNotice};
+use lockgate_node::sessions::SessionState;
 use lockgate_node::settings::{LockKeyRules, LockLimits};
 use lockgate_upstream::router::Router;
 
@@ -14,7 +15,7 @@ use crate::call::{Acquirer, Admission, AsyncMemory, CallIdGenerator, GrantRecord
 use crate::cleanup::{DeadNodeCleanup, Leadership};
 use crate::confirmation::LeaseConfirmation;
 use crate::deadlock::{DeadlockDetector, DeadlockSearch};
-use crate::events::EventStream;
+use crate::events::{EventStream, SilentClients, WaitReport};
 use crate::freeze::FreezeFollower;
 use crate::holds::{Deletions, Holds, KeepaliveRegistry};
 use crate::queue_driver::{PeerNotices, QueueDriver};
@@ -24,6 +25,8 @@ use crate::wait_queues::{InheritedQueuePositions, WaitQueues};
 /// Renewed locks may use this multiple of the memory limit for waiting calls.
 const RENEWAL_TO_WAITER_MEMORY_RATIO: u64 = 16;
 const SILENT_END_INTERVAL: Duration = Duration::from_millis(500);
+/// It is no longer than the sleeps of pollers, so the next node knows of an attempt before its retry.
+const WAIT_NOTICE_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct Locks {
     node: Arc<Node>,
@@ -71,15 +74,53 @@ impl Locks {
     /// Reports the waits and holds that end without a call through the node that has them, until dropped. `is_asleep` says whether an owner
     /// waits for something to wake it.
     pub async fn report_silent_ends(&self, is_asleep: impl Fn(&LockKey, &[u8]) -> bool) {
-        let Tables { stream, holds, .. } = &self.tables;
+        let Tables { stream, holds, wait_queues, .. } = &self.tables;
+        let clients = SilentClients {
+            is_asleep: &is_asleep,
+            is_queued: &|key, owner| wait_queues.read_queue(key, |queue| queue.rank_of(owner)).flatten().is_some(),
+            is_blocked: &|session_id| self.node.sessions.state_of(session_id) == SessionState::Blocked,
+        };
         loop {
+            stream.set_has_peers(!self.node.membership.is_alone());
             tokio::time::sleep(SILENT_END_INTERVAL).await;
             for notices in holds.take_notices().into_iter().filter(|_| !self.node.membership.is_alone()) {
                 self.node.rpc.broadcast(&RpcRequest::HoldNotices { notices });
             }
             holds.report_unreleased();
-            stream.end_silent_waits(self.node.clock.now(), &is_asleep);
+            stream.end_silent_waits(self.node.clock.now(), &clients);
         }
+    }
+
+    /// Tells the peers of this node's waits, until dropped.
+    pub async fn send_wait_notices(&self) {
+        loop {
+            let reports = self.tables.stream.next_wait_reports().await;
+            let origin_us = self.clock_origin_us();
+            let to_notice = |WaitReport { key, owner, first_at, last_at, has_ended }| {
+                let [first_us, last_us] = [first_at, last_at].map(|at| origin_us + at.0);
+                WaitNotice { key, owner: owner.into(), first_us, last_us, has_ended }
+            };
+            if !reports.is_empty() {
+                self.node
+                    .rpc
+                    .broadcast(&RpcRequest::WaitNotices { notices: reports.into_iter().map(to_notice).collect() });
+                tokio::time::sleep(WAIT_NOTICE_INTERVAL).await;
+            }
+        }
+    }
+
+    pub fn on_wait_notices(&self, notices: Vec<WaitNotice>) {
+        let (origin_us, now) = (self.clock_origin_us(), self.node.clock.now());
+        for WaitNotice { key, owner, first_us, last_us, has_ended } in notices {
+            let [first_at, last_at] =
+                [first_us, last_us].map(|us| MonotonicTime(us.saturating_sub(origin_us)).min(now));
+            self.tables.stream.on_peer_wait(WaitReport { key, owner: owner.into(), first_at, last_at, has_ended });
+        }
+    }
+
+    /// The Unix time, by the upstream's clock, from which this node counts its monotonic time.
+    fn clock_origin_us(&self) -> u64 {
+        self.node.store.fences().upstream_now_us().saturating_sub(self.node.clock.now().0)
     }
 
     /// Runs until dropped.

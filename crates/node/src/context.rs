@@ -12,6 +12,7 @@ use lockgate_upstream::confirmation::MasterConfirmation;
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
 use crate::peers::{LocalNode, Membership, PeerRpc, run_name};
+use crate::sessions::Sessions;
 use crate::settings::LockSettings;
 use crate::tasks::BackgroundTasks;
 
@@ -25,6 +26,7 @@ pub struct Node {
     /// Where the audit log, subscribers and the webhook get their entries.
     pub events: Arc<EventHub>,
     pub tasks: Arc<BackgroundTasks>,
+    pub sessions: Sessions,
     pub compatibility: Arc<UpstreamCompatibility>,
     pub master_confirmation: Arc<MasterConfirmation>,
 }
@@ -45,6 +47,7 @@ impl Node {
         Node {
             rpc: Arc::new(PeerRpc::new(clock.clone(), membership.clone())),
             tasks: Arc::default(),
+            sessions: Sessions::default(),
             compatibility: Arc::default(),
             master_confirmation: Arc::new(confirmation.with_exclusive_majority(settings.is_strict())),
             clock,

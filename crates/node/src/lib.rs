@@ -13,6 +13,7 @@ pub mod error;
 pub mod hold_id;
 pub mod peers;
 pub mod reply;
+pub mod sessions;
 pub mod settings;
 pub mod tasks;
 pub mod token_digest;

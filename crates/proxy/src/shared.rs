@@ -133,6 +133,8 @@ pub fn build_shared_state(
     let clock = locks.clock.clone();
     let lock_service = LockService::new(locks);
     let registry = ClientRegistry::new(config.limits.connections, config.limits.connections_per_address);
+    let clients = registry.clone();
+    lock_service.sessions().set_lookup(move |id| clients.state_of(id));
     let acl_accounts = AclAccounts::from_config(config, clock, &registry);
     if let Some(accounts) = acl_accounts.clone() {
         live.on_reload(move |config| accounts.reload(&config.acl));

@@ -44,7 +44,7 @@ pub use group::{HoldSelection, LockHolds};
 pub use lease_registry::LeaseRegistry;
 pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 pub use roster_database::RosterDatabase;
-pub use scan::{KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, scan_count};
+pub use scan::{KeyAccess, KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, scan_count};
 #[cfg(feature = "testing")]
 pub use script::inspect::{
     batch_letters_and_lines, is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command,

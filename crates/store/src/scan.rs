@@ -5,8 +5,8 @@ use crate::companion;
 use crate::error::{BoxedResult, ErrorKind, Result, StoreError};
 use crate::reply::send;
 use crate::transition::HeldLock;
-use futures_util::future::OptionFuture;
-use lockgate_core::domain::{Db, LockKey};
+use futures_util::future::{LocalBoxFuture, OptionFuture};
+use lockgate_core::domain::{Db, FastSet, LockKey};
 use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_resp::protocol::frame::{self, Value};
 
@@ -44,6 +44,13 @@ pub struct ScanRequest<'a> {
     pub has_collections: bool,
     /// Whether a key that the user may not read is left out. Otherwise the request fails.
     pub may_omit: &'a dyn Fn(&LockKey) -> bool,
+    /// Asked before scanned keys are read. Each denied read would leave an entry in `ACL LOG`.
+    pub access: Option<&'a dyn KeyAccess>,
+}
+
+pub trait KeyAccess {
+    /// Drops those of `keys` whose read the upstream is known to deny.
+    fn drop_denied(&self, keys: Vec<LockKey>) -> LocalBoxFuture<'_, Result<Vec<LockKey>>>;
 }
 
 impl ScanRequest<'_> {
@@ -76,14 +83,40 @@ impl ScanRequest<'_> {
     pub(crate) fn scan_locks(&self, caller: TypeErasedCaller) -> BoxedResult<'_, LockScanPage> {
         Box::pin(async move {
             let (next_cursor, keys) = self.scan_keys(&caller, self.args.cursor).await?;
-            Ok(LockScanPage { next_cursor, ..self.read_selected(&caller, keys).await? })
+            let selected =
+                self.select_readable(keys, |selection| selection.as_string || selection.as_collection).await?;
+            Ok(LockScanPage { next_cursor, ..self.read_keys(&caller, selected).await? })
         })
+    }
+
+    /// Those of the scanned `keys` whose selection `is_read`, unless they are denied.
+    pub(crate) async fn select_readable(
+        &self,
+        keys: Vec<LockKey>,
+        is_read: impl Fn(&KeySelection) -> bool,
+    ) -> Result<Vec<(KeySelection, LockKey)>> {
+        let selected = keys.into_iter().map(|key| ((self.select)(&key), key));
+        let mut selected = Vec::from_iter(selected.filter(|(selection, _)| is_read(selection)));
+        if let Some(access) = self.access {
+            let readable =
+                FastSet::from_iter(access.drop_denied(selected.iter().map(|(_, key)| key.clone()).collect()).await?);
+            selected.retain(|(_, key)| readable.contains(key));
+        }
+        Ok(selected)
     }
 
     /// Reads those of `keys` that are selected, from a single master.
     pub(crate) async fn read_selected(&self, caller: &TypeErasedCaller, keys: Vec<LockKey>) -> Result<LockScanPage> {
-        let selected = keys.into_iter().map(|key| ((self.select)(&key), key));
+        self.read_keys(caller, keys.into_iter().map(|key| ((self.select)(&key), key)).collect()).await
+    }
+
+    async fn read_keys(
+        &self,
+        caller: &TypeErasedCaller,
+        selected: Vec<(KeySelection, LockKey)>,
+    ) -> Result<LockScanPage> {
         let typed: Vec<_> = selected
+            .into_iter()
             .filter(|(selection, _)| selection.as_string || selection.as_collection)
             .map(|(selection, key)| (self.has_collections.then(|| send(caller, &[b"TYPE", &key.name])), selection, key))
             .collect();

@@ -156,9 +156,10 @@ async function loadStats() {
 
 async function loadFigures() {
   showFreezes(state.db, looksSoon).catch(() => {});
-  const [stats, queues, graph, deadlocks] = await Promise.all([
+  const [stats, queues, edges, cycles] = await Promise.all([
     loadStats(), api.get(`/api/queue-status?show=${state.outage ? 0 : QUEUES_SHOWN}`), api.get('/api/graph'), api.get('/api/deadlocks'),
   ]);
+  const [graph, deadlocks] = [edges.filter((edge) => edge.waited !== null), cycles.filter((cycle) => cycle.when !== null)];
   Object.assign(state, { stats, queues, graph, deadlocks });
   if (!state.outage) state.locks.waited(queues.queues, state.db);
   panels.queues(queues, Boolean(state.outage), (queue) => detail.visit(queue.key, queue.db), ({ key, db }) => (db === state.db ? state.locks.byId.get(idOf(key)) : undefined));

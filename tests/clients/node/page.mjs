@@ -233,6 +233,8 @@ const stories = {
     await page.until('the overlap is warned of', shows('profile', '1 hold went on beside the next holder'));
     await page.click('#profile .link.more');
     await page.until('its kind leads to its holders', ['report overlap ann', `while ${markup} from shop`].map((text) => shows('profile', text)).join(' && '));
+    await inspect(page, 'overlaps-phone', { width: 390 });
+    await inspect(page, 'overlaps');
     await page.click('.kind[aria-expanded=true]');
     await page.click('[data-by=grants]');
     await page.until('the busiest kind is first', 'document.querySelector(".kind").textContent.startsWith("orders:")');

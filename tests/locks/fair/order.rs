@@ -68,6 +68,9 @@ fn a_poller_that_gave_up_is_waited_for_once_and_gets_nothing() {
     assert!(tries > 1);
     other.run("DEL job");
     assert_eq!(other.run(&set_nx("newcomer")), ok());
+    let left_at = std::time::Instant::now();
+    eventually("Ann is not listed", || queue(&fixture.lockgate, "job").is_empty().then_some(()));
+    assert!(left_at.elapsed() < Duration::from_secs(50), "she was listed for as long as she kept her position");
 }
 
 #[test]

@@ -24,6 +24,11 @@ const TAKES: &[Case] = &[
     (Rule::DECLARED, "EVAL $take_last 2 data:{b} $key $token"),
     (Rule::DECLARED, "EVAL $take_permit 1 $key ann; EVAL $take_permit 1 $key bob"),
     (Rule::DECLARED, "MULTI; EVAL $take_last 1 $key $token; EXEC"),
+    (&[Rule::Declared], "SET $key $token PX 600000"),
+    (&[Rule::Declared], "SETEX $key 600 1"),
+    (&[Rule::Declared], "GETSET $key $token; EXPIRE $key 600"),
+    (&[Rule::Declared], "MULTI; INCR $key; EXPIRE $key 600; EXEC"),
+    (&[Rule::Declared], "SET data:{b} $token PX 600000; RENAME data:{b} $key"),
 ];
 const TAKES_OF_REDIS_8: &[Case] = &[
     (Rule::ALL, "MSETEX 1 $key $token NX PX 600000"),

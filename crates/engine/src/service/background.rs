@@ -39,11 +39,12 @@ enum Task {
     ExpiryEvents,
     Overruns,
     SilentEnds,
+    WaitNotices,
     HealthAlerts,
 }
 
 /// The tasks other than the watch link, with the names that they have in the log.
-const TASKS: [(Task, &str); 22] = [
+const TASKS: [(Task, &str); 23] = [
     (Task::Detection, "detection"),
     (Task::Adoption, "adoption"),
     (Task::DetectionByWaiters, "detection by waiters"),
@@ -65,6 +66,7 @@ const TASKS: [(Task, &str); 22] = [
     (Task::ExpiryEvents, "expiry events"),
     (Task::Overruns, "overruns"),
     (Task::SilentEnds, "ends of waits and holds"),
+    (Task::WaitNotices, "wait notices"),
     (Task::HealthAlerts, "health alerts"),
 ];
 
@@ -133,6 +135,7 @@ impl LockService {
             Task::SilentEnds => {
                 self.locks.report_silent_ends(|key, token| self.libraries.fair_table.is_asleep(key, token)).await
             }
+            Task::WaitNotices => self.locks.send_wait_notices().await,
             Task::HealthAlerts => {
                 run_health_alerts(
                     &self.node.clock,

@@ -284,6 +284,10 @@ impl LockService {
         &self.inspection.shadow
     }
 
+    pub fn sessions(&self) -> &lockgate_node::sessions::Sessions {
+        &self.node.sessions
+    }
+
     pub fn peer_config(&self) -> &PeerConfigSync {
         &self.peer_config
     }

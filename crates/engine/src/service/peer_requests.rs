@@ -46,6 +46,7 @@ impl LockService {
             }
             R::HoldNotices { notices } => locks.tables.holds.on_peer_notices(&notices),
 
+            R::WaitNotices { notices } => locks.on_wait_notices(notices),
             R::CountWaiters { key } => origin.respond(inspection.local_waiters.count(&key)),
             R::ListQueues { max } => origin.respond(inspection.waiter_counts.local_queues(max)),
             R::ListLongestWaits { max } => origin.respond(inspection.waiter_counts.local_longest_waits(max)),

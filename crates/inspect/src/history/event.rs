@@ -108,4 +108,14 @@ pub struct HistoryEntry {
     pub node: Arc<str>,
     /// The other holder of an overlap, if known.
     pub other: Option<OtherHolder>,
+    /// The Unix time at which the first lease of a grant ends. Only the audit log has it.
+    pub lease_end_us: Option<u64>,
+}
+
+impl HistoryEntry {
+    /// An event whose owner, duration and client are unknown.
+    pub fn new(kind: HistoryKind, at_us: u64, hold: Option<HoldId>, node: &Arc<str>) -> Self {
+        let (owner, client, node) = (Vec::new(), ClientLabel::default(), node.clone());
+        HistoryEntry { kind, at_us, owner, hold, elapsed_ms: None, client, node, other: None, lease_end_us: None }
+    }
 }

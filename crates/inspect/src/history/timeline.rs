@@ -1,6 +1,7 @@
 //! Merges the events that the nodes have recorded for one key. A hold can begin on one node and end on another, so only the merged events
 //! show whose lock a `DEL` has released, and whether a lease ended without a release.
 
+use lockgate_core::domain::Fence;
 use lockgate_locks::holds::LEASE_END_LAG_MS;
 use lockgate_node::hold_id::HoldId;
 use lockgate_node::token_digest::is_same_owner;
@@ -89,14 +90,20 @@ pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: &[HoldId]) -> Vec
     timeline
 }
 
+fn fence(entry: &HistoryEntry) -> Option<Fence> {
+    entry.hold?.fence()
+}
+
+pub fn is_same_hold(one: &HistoryEntry, other: &HistoryEntry) -> bool {
+    match fence(one).zip(fence(other)) {
+        Some((one, other)) => one == other,
+        None => is_same_owner(&one.owner, &other.owner),
+    }
+}
+
 /// The grants of the holds that began before `at_us` and had not ended by then. `timeline` and the result are newest first.
 pub fn find_grants_held_at(timeline: &[HistoryEntry], at_us: u64) -> Vec<HistoryEntry> {
     let is_shared = |entry: &HistoryEntry| entry.hold.is_some_and(HoldId::is_in_group);
-    let fence = |entry: &HistoryEntry| entry.hold?.fence();
-    let is_same_hold = |one: &HistoryEntry, other: &HistoryEntry| match fence(one).zip(fence(other)) {
-        Some((one, other)) => one == other,
-        None => is_same_owner(&one.owner, &other.owner),
-    };
     let mut held = Vec::<&HistoryEntry>::new();
     for entry in timeline.iter().rev().take_while(|entry| entry.at_us < at_us) {
         match entry.kind {
@@ -173,10 +180,7 @@ mod tests {
     use super::*;
 
     fn entry(kind: HistoryKind, at_ms: u64, owner: &str, hold: Option<HoldId>) -> HistoryEntry {
-        let at_us = at_ms * 1000;
-        let owner = owner.into();
-        let client = Default::default();
-        HistoryEntry { kind, at_us, owner, hold, elapsed_ms: None, client, node: "a".into(), other: None }
+        HistoryEntry { owner: owner.into(), ..HistoryEntry::new(kind, at_ms * 1000, hold, &"a".into()) }
     }
 
     fn shown(entries: &[HistoryEntry], current: Option<HoldId>) -> Vec<String> {
@@ -194,7 +198,7 @@ mod tests {
 
     #[test]
     fn a_hold_goes_on_until_its_end_or_a_conflicting_grant() {
-        let [ann, bob, cat, dan] = [1, 2, 3, 4].map(|fence| HoldId::from_fence(lockgate_core::domain::Fence(fence)));
+        let [ann, bob, cat, dan] = [1, 2, 3, 4].map(|fence| HoldId::from_fence(Fence(fence)));
         let timeline = [
             entry(Released, 60, "cat", Some(cat)),
             entry(Acquired, 50, "dan", Some(dan.in_group())),

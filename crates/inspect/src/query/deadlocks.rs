@@ -10,6 +10,8 @@ use lockgate_node::peers::{PeerRpc, RpcArgs, RpcRequest, encode_number, parse_nu
 use lockgate_node::reply::{LockReply, array, bulk, integer};
 use parking_lot::Mutex;
 
+use super::outage::name_missing_nodes;
+
 const HISTORY_MAX: usize = 100;
 /// A deadlock has four fields (time, cycle, victim, policy), and so has an edge of the wait-for graph.
 const REPORT_COLUMN_COUNT: usize = 4;
@@ -64,7 +66,8 @@ impl DeadlockReports<'_> {
         self.merge_peer_rows(local, request, ["when", "cycle", "victim", "policy"], 0, max).await
     }
 
-    /// Merges the `local` rows with the peers' rows, sorts them by `sort_column` in descending order, and returns the first `max`.
+    /// Merges the `local` rows with the peers' rows, sorts them by `sort_column` in descending order, and returns the first `max`. If there
+    /// are none and a peer is silent, one row of nils names it.
     async fn merge_peer_rows(
         &self,
         local: RpcArgs,
@@ -78,10 +81,14 @@ impl DeadlockReports<'_> {
         let rows = all.flat_map(|fields| fields.as_chunks::<REPORT_COLUMN_COUNT>().0);
         let mut rows: Vec<(u64, _)> = rows.filter_map(|row| Some((parse_number(&row[sort_column])?, row))).collect();
         rows.sort_by_key(|(number, _)| Reverse(*number));
+        if rows.is_empty() && !responses.silent_peers.is_empty() {
+            let notice = LockReply::Map(columns.map(|name| (name, LockReply::Nil)).into());
+            return array([name_missing_nodes(notice, &responses.silent_peers)]);
+        }
         array(rows.into_iter().take(max).map(|(number, row)| {
             let field = |at: usize| (columns[at], if at == sort_column { integer(number) } else { bulk(&row[at]) });
             let row = LockReply::Map((0..REPORT_COLUMN_COUNT).map(field).collect());
-            super::outage::name_missing_nodes(row, &responses.silent_peers)
+            name_missing_nodes(row, &responses.silent_peers)
         }))
     }
 }

@@ -13,7 +13,7 @@ use lockgate_locks::context::RequestContext;
 use lockgate_node::clock::Clock;
 use lockgate_node::reply::{CallResult, LockReply, array, bulk, integer};
 use lockgate_resp::commands::lock_args::LockListArgs;
-use lockgate_store::{HeldLock, HoldSelection, LockHolds, LockScanPage, Store, StoreError};
+use lockgate_store::{HeldLock, HoldSelection, KeyAccess, LockHolds, LockScanPage, Store, StoreError};
 use lockgate_upstream::call::Caller;
 
 use super::clients::client_fields;

@@ -4,7 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{Db, FastMap, FastSet, LockKey, MonotonicTime};
 use lockgate_core::group::is_group_marker;
@@ -17,7 +17,7 @@ use lockgate_resp::commands::glob::CompiledGlob;
 use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_store::plain::call;
 use lockgate_store::reply::Reply;
-use lockgate_store::{KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, Store, StoreError, scan_count};
+use lockgate_store::{KeyAccess, KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, StoreError, scan_count};
 use lockgate_upstream::call::Caller;
 use parking_lot::Mutex;
 
@@ -54,9 +54,11 @@ impl<'a, C: Caller> Viewer<'a, C> {
     pub fn of_service(service: &'a C) -> Self {
         Viewer { link: service, service, client: None, omits_denied: true }
     }
+}
 
-    pub(super) async fn drop_denied(&self, keys: Vec<LockKey>) -> Result<Vec<LockKey>, StoreError> {
-        if let Some(ctx) = self.client { drop_denied(ctx, keys).await } else { Ok(keys) }
+impl<C: Caller> KeyAccess for Viewer<'_, C> {
+    fn drop_denied(&self, keys: Vec<LockKey>) -> LocalBoxFuture<'_, Result<Vec<LockKey>, StoreError>> {
+        Box::pin(async move { if let Some(ctx) = self.client { drop_denied(ctx, keys).await } else { Ok(keys) } })
     }
 }
 
@@ -105,7 +107,7 @@ impl LockScanner {
             KeySelection { as_string: true, as_collection: has_collections, is_whole }
         };
         let may_omit = |_: &LockKey| viewer.omits_denied;
-        let request = ScanRequest { db, args, select: &select, has_collections, may_omit: &may_omit };
+        let request = ScanRequest { db, args, select: &select, has_collections, may_omit: &may_omit, access: None };
         // One by one, so that a master that is down costs only its own locks.
         let read = |key| {
             read_unless_down(
@@ -160,9 +162,10 @@ impl LockScanner {
             }
         };
         let may_omit = |key: &LockKey| viewer.omits_denied || !known.keys.contains(key);
+        let has_collections = rules.has_fair_rules();
         let request =
-            ScanRequest { db, args, select: &select, has_collections: rules.has_fair_rules(), may_omit: &may_omit };
-        let mut page = self.scan_readable(viewer, &request).await?;
+            ScanRequest { db, args, select: &select, has_collections, may_omit: &may_omit, access: Some(viewer) };
+        let mut page = self.node.store.list_locks(viewer.link, &request).await?;
         if is_searching && args.pattern.is_none() {
             let is_native = |value: &[u8]| LockValue::parse(value).is_some() || is_group_marker(value);
             let unknown = page.strings.iter().filter(|(key, held)| is_native(&held.value) && !known.keys.contains(key));
@@ -185,32 +188,6 @@ impl LockScanner {
             page.next_cursor |= KNOWN_LOCKS_LISTED;
         }
         Ok(page)
-    }
-
-    /// A denied read would leave an entry in the upstream's `ACL LOG`, so a client's keys are first only named.
-    async fn scan_readable<C: Caller>(
-        &self,
-        viewer: &Viewer<'_, C>,
-        request: &ScanRequest<'_>,
-    ) -> Result<LockScanPage, StoreError> {
-        let store = &self.node.store;
-        if viewer.client.is_none() || !Store::has_single_master(viewer.link) {
-            return store.list_locks(viewer.link, request).await;
-        }
-        let selections = RefCell::new(FastMap::default());
-        let note = |key: &LockKey| {
-            let selection = (request.select)(key);
-            if selection.as_string || selection.as_collection {
-                selections.borrow_mut().insert(key.clone(), selection);
-            }
-            KeySelection::default()
-        };
-        let next_cursor = store.list_locks(viewer.link, &ScanRequest { select: &note, ..*request }).await?.next_cursor;
-        let selections = selections.into_inner();
-        let keys = viewer.drop_denied(selections.keys().cloned().collect()).await?;
-        let select = |key: &LockKey| selections[key];
-        let page = store.read_locks(viewer.link, &ScanRequest { select: &select, ..*request }, keys).await?;
-        Ok(LockScanPage { next_cursor, ..page })
     }
 
     async fn known_locks(&self, service: &impl Caller, db: Db, is_first_page: bool) -> Arc<KnownLocks> {

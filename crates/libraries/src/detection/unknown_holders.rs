@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::domain::{FastMap, LockKey, MonotonicTime};
 use lockgate_core::fair::is_token;
 use lockgate_core::group::is_group_marker;
 use lockgate_core::value::LockValue;
@@ -33,16 +33,30 @@ pub async fn protect_unknown_holders(
         let (scope, value) = (table.scope_of(key), &*held.value);
         let is_of_library = LockValue::parse(value).is_none() && !is_group_marker(value);
         let is_lock = scope.is_declared() || (is_token(value) && scope.is_lock_attempt(value, true, false));
-        if is_of_library && is_lock && held.left_ms.is_some() && !is_holder_known(key, &held).await {
+        if is_of_library && is_lock && !is_holder_known(key, &held).await {
             // The next check tries again after an error.
-            let _ = store.recovery_store().adopt(&service, key, &[value]).await;
+            let _ = store.recovery_store().adopt_string(&service, key, value).await;
         }
     };
+    // How many checks in a row have found calls in the key's wait queue.
+    let mut queued = FastMap::<LockKey, u64>::default();
     loop {
         tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
         let checked_at = MonotonicTime(fair.node.clock.now().0.saturating_sub(CHECK_INTERVAL_MS * 1000));
         let mut keys = fair.table().keys_awaited_since(checked_at);
-        keys.retain(|key| store.leases().gate().is_some() && !store.leases().ledger(key).has_lock(key));
+        let count = |(key, _)| {
+            let count = queued.get(&key).map_or(1, |count| count + 1);
+            (key, count)
+        };
+        queued = fair.wait_queues.queue_lengths(usize::MAX).into_iter().map(count).collect();
+        // Waiting costs no commands, so such a key is read once. Its later holders come from the queues.
+        keys.extend(queued.iter().filter(|(_, count)| **count == 2).map(|(key, _)| key.clone()));
+        keys.retain(|key| {
+            store.leases().gate().is_some()
+                && table.scope_of(key).has_library_locks()
+                && fair.node.settings.lock_keys.read(|rules| rules.is_intercepted(&key.name))
+                && !store.leases().ledger(key).has_lock(key)
+        });
         for keys in keys.chunks(KEYS_PER_BATCH) {
             join_all(keys.iter().map(&protect)).await;
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel};
 use lockgate_core::fair::is_token;
+use lockgate_locks::call::Waiters;
 use lockgate_locks::events::EventStream;
 use lockgate_locks::holds::Holds;
 use lockgate_locks::wait_queues::WaitQueues;
@@ -32,6 +33,7 @@ pub struct FairKeys {
     pub holds: Arc<Holds>,
     pub stream: EventStream,
     pub wait_queues: Arc<WaitQueues>,
+    pub waiters: Arc<Waiters>,
 }
 
 impl FairKeys {
@@ -227,6 +229,9 @@ impl FairKeys {
                 for key in keys {
                     self.update(&key, |state| {
                         state.contention.take_if(|contention| !contention.queue.expire(now));
+                        if let Some(queue) = state.queue() {
+                            queue.mark_silent(now, |poller| self.node.sessions.state_of(poller.client.session_id));
+                        }
                         state.tokens.retain(|stored| now < stored.until);
                     });
                 }

@@ -8,6 +8,7 @@ mod key_state;
 mod keys;
 mod messages;
 mod peers;
+mod queue_turn;
 mod script_call;
 mod script_holds;
 mod table;

@@ -15,10 +15,11 @@ use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{CallError, Caller};
 
-use super::attempt::{Attempt, Outcome};
+use super::attempt::{Attempt, Outcome, READ_INTERVAL_MS};
 use super::delay::Delay;
 use super::key_state::Contention;
 use super::keys::FairKeys;
+use super::queue_turn::QueueTurn;
 use super::script_holds::{count_attempt, record_script_holder};
 use super::wake_up::{check_subscribers, watch_waiters};
 use crate::logic::fair::wake_channel::MessageLibrary;
@@ -110,12 +111,14 @@ pub struct LockScriptCall {
     pub(crate) lease_ms: Option<u64>,
     /// The limit from `fair_hold`.
     pub(crate) delay_ms: u64,
+    /// The rule's `wait`.
+    pub(crate) wait_ms: u64,
     pub(crate) follows_blocking_command: bool,
 }
 
 impl LockScriptCall {
     pub fn may_be_delayed(&self) -> bool {
-        self.delay_ms > 0
+        self.delay_ms > 0 || self.wait_ms > 0
     }
 
     fn lease_ms(&self) -> u64 {
@@ -153,6 +156,10 @@ impl LockScriptCall {
             attempt.follows_blocking_command = self.follows_blocking_command;
             let refusal = match self.wait_for_turn(&mut attempt, ctx, stop_waiting).await {
                 None => self.refuse_for_further_keys(&attempt, ctx).await,
+                refusal => refusal,
+            };
+            let refusal = match refusal {
+                None => self.refuse_for_queued_calls(&attempt, ctx, stop_waiting).await,
                 refusal => refusal,
             };
             let reply = match refusal {
@@ -236,6 +243,18 @@ impl LockScriptCall {
             }
         }
         None
+    }
+
+    /// Like [`Self::wait_for_turn`], for the calls in the wait queues of a script's keys.
+    async fn refuse_for_queued_calls(
+        &self,
+        attempt: &Attempt<'_>,
+        ctx: &RequestContext<LinkCaller>,
+        stop_waiting: &StopWaiting,
+    ) -> Option<(RefusalReply, u64)> {
+        let reply = self.refusal_reply(attempt).filter(|_| self.attempt.has_further_keys)?;
+        let turn = QueueTurn { attempt, ctx, wait_ms: self.wait_ms, stop_waiting };
+        (!Box::pin(turn.take(&self.further_keys)).await).then_some((reply, READ_INTERVAL_MS))
     }
 
     /// Returns `None` if the caller is the holder, or if the key cannot be read. The script then runs, and gives its own error.

@@ -159,7 +159,7 @@ impl FairTable {
         self.read_contention(key_hash, |contention| contention.queue.turn(contender, now) != Turn::First) == Some(true)
     }
 
-    /// Whether the client with `token` still waits although it does not retry, because a message or a blocking command will wake it.
+    /// Whether the client with `token` still waits although it does not retry, because a message will wake it.
     pub fn is_asleep(&self, key: &LockKey, token: &[u8]) -> bool {
         let token_hash = hash_token(token);
         self.read_contention(key.cached_hash(), |contention| contention.queue.is_asleep(token_hash)) == Some(true)

@@ -28,7 +28,7 @@ pub(super) struct Classifier<'a, 'b> {
     context: WriteContext<'a, 'b>,
     /// Set if the command is a script that takes or releases its first key, and so may do the same to the others.
     first_key_call: Cell<Option<FirstKeyCall>>,
-    /// The command is known to lock all its keys, so the first one under a fair rule counts as its first key.
+    /// The command is known to lock all its keys, so it is followed under any rule, and the first key that has one counts as its first.
     takes_all_keys: bool,
 }
 
@@ -47,7 +47,7 @@ impl<'a, 'b> Classifier<'a, 'b> {
     /// Must be called for each key of the command in order, because the first key decides how the others are classified.
     #[inline]
     pub fn classify(&self, index: usize, name: &[u8], scope: KeyScope) -> KeyUse {
-        if scope == KeyScope::Unmatched || !self.context.source.rules().has_fair_rules() {
+        if scope == KeyScope::Unmatched || !(self.takes_all_keys || self.context.source.rules().has_fair_rules()) {
             return KeyUse::Plain;
         }
         match index == 0 || (self.takes_all_keys && self.first_key_call.get().is_none()) {
@@ -68,7 +68,8 @@ impl<'a, 'b> Classifier<'a, 'b> {
         let scope = set_nx.as_ref().map_or_else(|| self.scope_for_tokens(scope), |set| scope.for_tokens([set.value]));
         // Shadow mode detects too, so that it counts locks and not data.
         let applies = |(rule, effect): &(&LockKeyRule, RuleEffect)| {
-            rule.fair_hold_ms.is_some() && (*effect == RuleEffect::Enforced || scope == KeyScope::Undetected)
+            (self.takes_all_keys || rule.fair_hold_ms.is_some())
+                && (*effect == RuleEffect::Enforced || scope == KeyScope::Undetected)
         };
         let Some((rule, _)) = self.context.source.rule_for(name).filter(applies) else { return KeyUse::Plain };
         let Some(set_nx) = set_nx else { return self.classify_call_with_tokens(name, scope, rule) };
@@ -188,7 +189,9 @@ impl<'a, 'b> Classifier<'a, 'b> {
 
     #[inline]
     fn classify_further_key(&self, name: &[u8], scope: KeyScope) -> KeyUse {
-        match self.first_key_call.get().filter(|_| self.context.has_fair_rule(name)) {
+        let is_enforced = || matches!(self.context.source.rule_for(name), Some((_, RuleEffect::Enforced)));
+        let has_rule = || self.context.has_fair_rule(name) || (self.takes_all_keys && is_enforced());
+        match self.first_key_call.get().filter(|_| has_rule()) {
             Some(FirstKeyCall::Takes { script, token_arg, lease_ms }) => {
                 let Some(&(_, token)) = self.context.command.tokens().iter().find(|(at, _)| *at == token_arg) else {
                     return KeyUse::Plain;

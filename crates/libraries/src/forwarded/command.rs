@@ -6,6 +6,7 @@ use lockgate_acl::{Catalog, Categories, CommandLookup};
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::fair::is_token;
 use lockgate_core::reclaim::can_identify_hold;
+use lockgate_node::settings::LockKeyRules;
 use lockgate_resp::commands::{CommandEntry, CommandFlags, Handling};
 use lockgate_resp::protocol::args::{args, is_one_of};
 
@@ -77,11 +78,16 @@ impl<'a> WriteCommand<'a> {
 
     /// Whether the command `bytes` with `arg_count` arguments may take a lock. On a node that knows no lock, no other write matters.
     #[inline]
-    pub fn may_take_lock(entry: &CommandEntry, bytes: &[u8], arg_count: usize) -> bool {
+    pub fn may_take_lock(entry: &CommandEntry, bytes: &[u8], arg_count: usize, rules: &LockKeyRules) -> bool {
+        let has_declared_key = |count| args(bytes).skip(1).take(count).any(|name| rules.matches(name));
         match &*entry.name {
             "set" => {
-                arg_count > 3 && args(bytes).skip(3).any(|option| is_one_of(option, &["nx", "xx", "ifeq", "ifdeq"]))
+                let is_condition = |option| is_one_of(option, &["nx", "xx", "ifeq", "ifdeq"]);
+                has_declared_key(1) || (arg_count > 3 && args(bytes).skip(3).any(is_condition))
             }
+            "getset" | "append" | "setrange" | "setbit" | "bitfield" | "pfadd" | "pfmerge" => has_declared_key(1),
+            "incr" | "incrby" | "incrbyfloat" | "decr" | "decrby" => has_declared_key(1),
+            "mset" | "rename" | "bitop" => has_declared_key(arg_count),
             "copy" | "restore" | "zadd" | "json.set" => true,
             name => entry.handling == Handling::Script || name.ends_with("nx") || name.contains("ex"),
         }
@@ -235,6 +241,11 @@ impl<'a> WriteCommand<'a> {
         !matches!(self.kind, WriteKind::Other | WriteKind::Conditional)
             || may_store()
             || !self.has_category(&["hash", "list", "set", "sortedset", "stream", "geo"])
+    }
+
+    /// Whether the command can store a string without being a script.
+    pub(super) fn may_write_string(&self) -> bool {
+        self.sets_string() || (self.kind == WriteKind::Other && self.can_change_string())
     }
 
     /// Whether the command can change a hash or sorted set without deleting or replacing it.

@@ -27,6 +27,12 @@ pub(super) fn choose_evidence(
         _ if rules.is_set_lock(name) && context.command.kind != WriteKind::Delete => {
             return Some(HoldEvidence::String);
         }
+        // Any string in such a key is listed, whichever command has written it.
+        None | Some(Taking::ByRenewal)
+            if scope == KeyScope::Declared && rules.is_declared_by_name(name) && context.command.may_write_string() =>
+        {
+            return Some(HoldEvidence::String);
+        }
         // The client has seen whether the key exists.
         None if scope.is_declared() && context.source.is_watching(name) && context.command.sets_string() => {
             return rules.is_declared_by_name(name).then_some(HoldEvidence::Created);

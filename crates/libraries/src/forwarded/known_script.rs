@@ -13,7 +13,8 @@ use crate::logic::fair::{RefusalReply, ScriptRole};
 #[inline]
 pub(super) fn recognize_known_script(context: WriteContext<'_, '_>) -> bool {
     let WriteContext { targets, source, command, .. } = context;
-    if command.kind != WriteKind::Script || !source.rules().has_fair_rules() || command.keys().nth(1).is_none() {
+    let has_rule = || command.keys().any(|name| source.rule_for(name).is_some());
+    if command.kind != WriteKind::Script || command.keys().nth(1).is_none() || !has_rule() {
         return false;
     }
     let table = targets.fair.table();

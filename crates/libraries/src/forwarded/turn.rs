@@ -1,4 +1,4 @@
-//! Decides whether a lock script is forwarded at once, or has to wait for its turn among the key's pollers.
+//! Decides whether a lock script is forwarded at once, or has to wait for its turn among the key's pollers and queued calls.
 
 use lockgate_core::domain::LockKey;
 use lockgate_core::fair::is_redisson_token;
@@ -30,8 +30,10 @@ pub(super) fn decide_turn(
     let fair = context.targets.fair.table();
     let is_reader = !is_writer_token(token) && context.command.tokens().iter().any(|(_, other)| is_writer_token(other));
     let id = ContenderId { is_reader, ..ContenderId::new(token, Some(&script.digest)) };
-    let (contender, turn) = fair
-        .find_contender(key.cached_hash(), token, || id, || context.targets.node.clock.now())
+    // Only a fair rule has pollers.
+    let (contender, turn) = rule
+        .fair_hold_ms
+        .and_then(|_| fair.find_contender(key.cached_hash(), token, || id, || context.targets.node.clock.now()))
         .unwrap_or((Contender { id, first_attempt: None, has_retried: false }, Turn::First));
     // Redisson's further keys belong to its lock. Another script may do other work in them, which must not be left out.
     let key_count = if is_redisson_token(token) { 1 } else { context.command.keys().count() };
@@ -57,7 +59,13 @@ pub(super) fn decide_turn(
         *name != *key.name
             && fair.has_earlier_poller(LockKey::hash_of(key.db, name), &contender, context.targets.node.clock.now())
     };
-    let may_run = may_run && !(key_count > 1 && fair.has_keys() && context.command.keys().any(has_earlier_poller));
+    let may_have_queued_calls = || {
+        let has_queue = |name| context.targets.fair.wait_queues.waiter_count(&LockKey::new(key.db, name)) > 0;
+        !context.membership.is_alone() || context.command.keys().any(has_queue)
+    };
+    let may_overtake =
+        || may_have_queued_calls() || (fair.has_keys() && context.command.keys().any(has_earlier_poller));
+    let may_run = may_run && !(key_count > 1 && may_overtake());
     if !context.source.can_refuse_script()
         || untested_key_count.is_some()
         || (context.source.can_observe_reply()
@@ -79,6 +87,7 @@ pub(super) fn decide_turn(
         attempt,
         lease_ms,
         delay_ms,
+        wait_ms: context.targets.node.settings.cap_wait_ms(rule.set_nx_wait_ms),
         follows_blocking_command,
     }))
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::{Db, Fence, LockKey, MonotonicTime, PriorityLevel};
+use lockgate_core::fair::is_token;
 use lockgate_core::locks::GrantRecipient;
 use lockgate_core::locks::wait::LockWait;
 use lockgate_node::hold_id::HoldId;
@@ -143,6 +144,29 @@ pub struct WaitingClient<'a> {
     pub owner: &'a [u8],
     pub is_library: bool,
     pub client: &'a EventClient,
+}
+
+impl<'a> WaitingClient<'a> {
+    /// The owner, if it identifies the client on any connection. Many clients can write the same short value.
+    pub(super) fn portable_owner(&self) -> Option<&'a [u8]> {
+        (!self.is_library || is_token(self.steady_value())).then_some(self.owner)
+    }
+
+    /// What stays the same in a library's attempts. Some store the end of their lease, which does not.
+    pub(super) fn steady_value(&self) -> &'a [u8] {
+        if is_unix_time(self.owner) { b"" } else { self.owner }
+    }
+
+    pub(super) fn library_session(&self) -> Option<u64> {
+        self.is_library.then_some(self.client.session_id)
+    }
+}
+
+/// In seconds or milliseconds, with or without a fraction.
+fn is_unix_time(value: &[u8]) -> bool {
+    let (whole, rest) = value.split_at(value.iter().take_while(|byte| byte.is_ascii_digit()).count());
+    let is_fraction = |digits: &[u8]| digits.iter().all(u8::is_ascii_digit);
+    matches!(whole.len(), 10 | 13) && (rest.is_empty() || rest.strip_prefix(b".").is_some_and(is_fraction))
 }
 
 #[derive(Clone, Copy)]

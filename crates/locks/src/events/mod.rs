@@ -6,12 +6,15 @@ mod event;
 mod hold_change;
 mod stream;
 mod tracker;
+mod wait_reports;
 mod waits;
 
 pub use event::{EndedWait, Event, KindTag, Listener, Overrun, TrackedCall, WaitingClient};
 pub use hold_change::{EndCause, Ended, GrantKind, Granted, HoldChange};
 pub use stream::EventStream;
 pub use tracker::CallTracker;
+pub use wait_reports::WaitReport;
+pub use waits::SilentClients;
 
 #[cfg(test)]
 pub mod recorder {

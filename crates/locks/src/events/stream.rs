@@ -6,7 +6,8 @@ use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_telemetry::events::LockCallOutcome;
 
 use super::event::{Event, KindTag, Listener, TrackedCall, WaitingClient};
-use super::waits::Waits;
+use super::wait_reports::WaitReport;
+use super::waits::{SilentClients, Waits};
 
 #[derive(Clone)]
 pub struct EventStream {
@@ -80,9 +81,24 @@ impl EventStream {
         self.waits.adopt(key, client, first_at, last_at);
     }
 
-    /// Ends the waits of the clients that have stopped trying. `is_asleep` says whether an owner waits for something to wake it.
-    pub fn end_silent_waits(&self, now: MonotonicTime, is_asleep: impl Fn(&LockKey, &[u8]) -> bool) {
-        self.waits.end_silent(now, is_asleep, &*self.listener);
+    /// Ends the waits of the clients that have stopped trying.
+    pub fn end_silent_waits(&self, now: MonotonicTime, clients: &SilentClients<'_>) {
+        self.waits.end_silent(now, clients, &*self.listener);
+    }
+
+    /// Without peers, no reports are kept.
+    pub fn set_has_peers(&self, has_peers: bool) {
+        self.waits.reports.set_has_peers(has_peers);
+    }
+
+    /// Resolves with what is due to the other nodes, which can be nothing.
+    pub async fn next_wait_reports(&self) -> Vec<WaitReport> {
+        self.waits.reports.wait_for_report().await;
+        self.waits.reports.take()
+    }
+
+    pub fn on_peer_wait(&self, report: WaitReport) {
+        self.waits.apply_report(report, &*self.listener);
     }
 
     /// Passes on the events of `key`, or of all keys, that are held back until a client has either tried again or fallen silent. A report

@@ -23,7 +23,7 @@ pub use membership::Membership;
 pub use presence::{DATA_FORMAT_VERSION, LocalNode, NodeStatus, Peer, PeerIntroduction};
 pub use request::{
     HistorySearch, HoldNotice, ListVersion, LockReading, Poller, PollerReport, ReleaseNotice, RpcRequest, StoredLists,
-    TokenUse, WaiterPosition, WantsResponse,
+    TokenUse, WaitNotice, WaiterPosition, WantsResponse,
 };
 pub use roster::{NodeMessageAction, run_name};
 pub use rpc::{PeerRpc, PeerRpcHandler, RPC_TIMEOUT, RpcOrigin, RpcResponses};

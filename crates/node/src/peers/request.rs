@@ -91,6 +91,8 @@ requests! {
 
     // Waiters
 
+    /// One-way: these clients have last tried through the sender, or their waits have ended.
+    "wait_notices" => WaitNotices { notices: Vec<WaitNotice> },
     /// Asks how many of the peer's calls wait for the key.
     "waiters" => CountWaiters { [key: LockKey] },
     /// Asks for up to `max` keys that have waiters, with their waiter counts.
@@ -206,6 +208,15 @@ records! {
         lease_ms: OrEmpty<u64>,
         /// The sender has counted the hold that has ended.
         is_counted: bool,
+    }
+
+    /// Its times are Unix times by the upstream's clock.
+    WaitNotice {
+        key: LockKey,
+        owner: Vec<u8>,
+        first_us: u64,
+        last_us: u64,
+        has_ended: bool,
     }
 
     /// A release or extension by a call that carried the stored token.

@@ -115,6 +115,14 @@ impl ClientRegistry {
         self.clients.get(&id).map(|client| client.clone())
     }
 
+    pub fn state_of(&self, id: u64) -> lockgate_engine::SessionState {
+        use lockgate_engine::SessionState::{Blocked, Closed, Open};
+        let is_blocked = |client: &ClientInfo| {
+            client.status.is_blocked.load(Ordering::Relaxed) || client.status.is_blocked_locally()
+        };
+        self.clients.get(&id).map_or(Closed, |client| if is_blocked(&client) { Blocked } else { Open })
+    }
+
     /// All clients, in the order in which they connected.
     pub fn all_clients(&self) -> Vec<Arc<ClientInfo>> {
         let mut client_infos: Vec<_> = self.clients.iter().map(|entry| entry.value().clone()).collect();

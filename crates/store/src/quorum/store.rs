@@ -175,12 +175,10 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
                 Err(StoreError::Call(_)) => Default::default(),
                 page => page?,
             };
-            let reads = keys.into_iter().map(async |key| {
-                let is_read_on_first = (request.select)(&key).as_string;
-                if index == 0 && !is_read_on_first {
-                    return Ok(None);
-                }
-                for master in earlier.iter().skip(usize::from(!is_read_on_first)) {
+            // Only the first master has data.
+            let keys = request.select_readable(keys, |selection| index > 0 || selection.as_string).await?;
+            let reads = keys.into_iter().map(async |(selection, key)| {
+                for master in earlier.iter().skip(usize::from(!selection.as_string)) {
                     if send(master, &[b"EXISTS", &key.name]).await.is_ok_and(|reply| reply == b":1\r\n") {
                         return Ok(None);
                     }

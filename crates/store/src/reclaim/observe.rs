@@ -150,4 +150,13 @@ impl RecoveryStore<'_> {
         self.read_and_record(caller, std::slice::from_ref(key), find_holder).await?;
         Ok(holder)
     }
+
+    /// Like [`Self::adopt`], for a string with `value` that need not expire.
+    pub async fn adopt_string(&self, caller: &impl Caller, key: &LockKey, value: &[u8]) -> Result<()> {
+        let has_value = |_, state: KeyState<'_>| match state {
+            KeyState::Present { content, .. } if content.is_err() || content == Ok(value) => Some(Origin::Take),
+            _ => None,
+        };
+        self.read_and_record(caller, std::slice::from_ref(key), has_value).await
+    }
 }

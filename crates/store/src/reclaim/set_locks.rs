@@ -70,7 +70,8 @@ impl RecoveryStore<'_> {
         let args =
             LockListArgs { pattern: Some(pattern.into()), count: Some(MAX_SCAN_COUNT), ..LockListArgs::default() };
         let select = |_: &LockKey| KeySelection::default();
-        let request = ScanRequest { db, args: &args, select: &select, has_collections: false, may_omit: &|_| true };
+        let request =
+            ScanRequest { db, args: &args, select: &select, has_collections: false, may_omit: &|_| true, access: None };
         let mut cursor = 0;
         loop {
             let (next_cursor, mut keys) = request.scan_keys(&TypeErasedCaller::new(service.clone()), cursor).await?;

@@ -183,15 +183,17 @@ fn to_entry(record: &Value) -> Option<(Db, Arc<[u8]>, HistoryEntry)> {
         client: ClientLabel::new(&text("other_client_addr"), &text("other_client_name"), b""),
     });
     let hold = record["fence"].as_u64().filter(|fence| *fence > 0).map(|fence| HoldId::from_fence(Fence(fence)));
+    let at_us = record["at_ms"].as_u64()?.saturating_mul(1000);
     let entry = HistoryEntry {
         kind: HistoryKind::parse(record["event"].as_str()?.as_bytes())?,
-        at_us: record["at_ms"].as_u64()?.saturating_mul(1000),
+        at_us,
         owner: text("owner"),
         hold: hold.map(|hold| if record["mode"].is_string() { hold.in_group() } else { hold }),
         elapsed_ms: ["waited_ms", "held_ms", "late_ms"].into_iter().find_map(|name| record[name].as_u64()),
         client: ClientLabel::new(&text("addr"), &text("client_name"), &text("user")),
         node: record["node"].as_str()?.into(),
         other,
+        lease_end_us: record["ttl_ms"].as_u64().map(|ms| at_us.saturating_add(ms.saturating_mul(1000))),
     };
     Some((record["db"].as_u64()?.try_into().ok()?, bytes_from_json(&record["key"])?.into(), entry))
 }

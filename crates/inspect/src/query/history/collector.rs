@@ -92,12 +92,7 @@ impl HistoryCollector {
         let HistoryCollector { node, holds, history, .. } = self;
         let Node { clock, .. } = &**node;
         let node = &self.node.membership.local_node().id;
-        let entry = |kind, at, hold| {
-            let at_us = clock.unix_us_at(at);
-            let owner = Vec::new();
-            let client = ClientLabel::default();
-            HistoryEntry { kind, at_us, owner, hold, elapsed_ms: None, client, node: node.clone(), other: None }
-        };
+        let entry = |kind, at, hold| HistoryEntry::new(kind, clock.unix_us_at(at), hold, node);
         // Up to half of the records are ends of leases, which the timeline may leave out.
         let (mut room, mut earlier_room) = (2 * count + EXTRA_EVENTS, EARLIER_EVENTS_MAX);
         let mut entries = history.read(key, |record| {

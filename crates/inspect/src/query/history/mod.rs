@@ -30,7 +30,7 @@ use lockgate_upstream::call::Caller;
 use super::listing::LockListing;
 use super::name_access::check_readable;
 use super::outage::{is_outage, read_unless_down};
-use crate::history::HistoryEntry;
+use crate::history::{HistoryEntry, is_same_hold};
 use crate::holders::LockReader;
 use collector::COUNT_MAX;
 use filter::Filter;
@@ -191,18 +191,52 @@ impl HistoryQuery {
         if current.is_none() {
             gaps.add(&self.collector.node.membership.local_node().id, Gap::UnreadLocks);
         }
-        let count = if filter.owner.is_some() { COUNT_MAX } else { filter.count as u64 };
         let current = current.unwrap_or_default();
-        let memory = self.collector.collect(&filter.key, &current, count, filter.unix_us(), silent_nodes).await;
+        let (mut entries, memory_since_us) = self.read_entries(filter, &current, silent_nodes, &mut gaps).await;
+        // Renewals are not recorded. A hold that was renewed into the time that a memory covers has an end there, or still goes on.
+        let since_us = *filter.unix_us().start();
+        let may_be_over = |grant: &&HistoryEntry| {
+            let is_current = |hold: &HoldId| match hold.fence() {
+                Some(fence) => grant.hold.and_then(HoldId::fence) == Some(fence),
+                None => grant.hold.is_none(),
+            };
+            grant.lease_end_us.is_some_and(|end_us| end_us.max(memory_since_us) < since_us)
+                && !current.iter().any(is_current)
+        };
+        let doubtful = Vec::from_iter(entries.iter().filter(may_be_over).cloned());
+        if !doubtful.is_empty() && gaps.missing.is_empty() {
+            let later =
+                Filter { unix_ms: *filter.unix_ms.start()..=u64::MAX, count: COUNT_MAX as usize, ..filter.clone() };
+            let mut later_gaps = Gaps::default();
+            let (events, _) = self.read_entries(&later, &current, silent_nodes, &mut later_gaps).await;
+            let has_end =
+                |grant: &HistoryEntry| events.iter().any(|end| end.kind.ends_hold() && is_same_hold(grant, end));
+            if events.len() < later.count && later_gaps.missing.is_empty() {
+                entries.retain(|entry| !doubtful.contains(entry) || has_end(entry));
+            }
+        }
+        Found { events: entries.into_iter().map(|entry| (filter.key.name.clone(), entry)).collect(), gaps }
+    }
+
+    /// The events that `filter` selects, and the Unix time since which the memory of all nodes has those of its key.
+    async fn read_entries(
+        &self,
+        filter: &Filter,
+        current: &[HoldId],
+        silent_nodes: &[Arc<str>],
+        gaps: &mut Gaps,
+    ) -> (Vec<HistoryEntry>, u64) {
+        let count = if filter.owner.is_some() { COUNT_MAX } else { filter.count as u64 };
+        let memory = self.collector.collect(&filter.key, current, count, filter.unix_us(), silent_nodes).await;
+        let memory_since_us = memory.nodes.iter().map(|history| history.since_us).max().unwrap_or(u64::MAX);
         memory.nodes.into_iter().for_each(|history| gaps.add_memory(history));
         memory.silent_nodes.iter().for_each(|node| gaps.add(node, Gap::Silent));
         memory.nodes_without_history.iter().for_each(|node| gaps.add(node, Gap::NoHistory));
         let mut timeline = memory.timeline;
         if filter.select(&timeline).len() < filter.count {
-            add_earlier_events(&mut timeline, audit::read_key(&self.searcher, filter, &mut gaps).await);
+            add_earlier_events(&mut timeline, audit::read_key(&self.searcher, filter, gaps).await);
         }
-        let events = filter.select(&timeline).into_iter().map(|entry| (filter.key.name.clone(), entry)).collect();
-        Found { events, gaps }
+        (filter.select(&timeline), memory_since_us)
     }
 
     pub fn find_keys_for_peer(&self, key: LockKey, search: HistorySearch, origin: &RpcOrigin<'_>) {

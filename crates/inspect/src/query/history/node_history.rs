@@ -56,6 +56,7 @@ impl NodeHistory {
                 client: ClientLabel::from_bytes(client),
                 node: node.clone(),
                 other: None,
+                lease_end_us: None,
             })
         };
         let entries = events.chunks(RPC_FIELDS_PER_EVENT).filter_map(decode_entry).collect();

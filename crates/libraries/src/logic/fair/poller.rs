@@ -5,8 +5,9 @@ use std::sync::Arc;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::fair::ScriptDigest;
 use lockgate_core::hash::stable_hash;
+use lockgate_node::sessions::SessionState;
 
-use super::refusals::FirstAttempt;
+use super::refusals::{FirstAttempt, RETRY_WINDOW_MS};
 use super::rhythm::{Rhythm, UsualSleep};
 use super::wake_channel::process_hash;
 
@@ -14,6 +15,8 @@ use super::wake_channel::process_hash;
 const GIVEN_UP_AFTER_MS: u64 = 1000;
 /// A poller keeps its position for this long if Lockgate cannot tell whether it still waits.
 const POSITION_KEPT_MS: u64 = 60_000;
+/// A poller whose connection has closed is shown for this long after it was due, because its retry may come on another.
+const RECONNECT_MS: u64 = 2000;
 /// One sleep can be the time that a client took to subscribe to a channel. This many show that it retries on a timer.
 const TIMED_SLEEPS_MIN: u32 = 2;
 /// A client that has ignored this many wake-up messages is a try-lock in a loop. One can be missed in a stall.
@@ -109,6 +112,8 @@ pub struct Poller<C> {
     /// The lock is not kept for this poller: it sleeps in a blocking command, a free lock has refused it, it has missed a wake-up, or it
     /// has not retried since a flush.
     pub(super) is_skipped: bool,
+    /// It has most likely given up, so it is not shown. It keeps its position in case it has not.
+    pub(super) is_silent: bool,
 }
 
 impl<C> Poller<C> {
@@ -124,6 +129,7 @@ impl<C> Poller<C> {
             woken_at: None,
             missed_wake_ups: 0,
             is_skipped: false,
+            is_silent: false,
         }
     }
 
@@ -145,6 +151,20 @@ impl<C> Poller<C> {
         };
         let FirstAttempt { arrival_us, at: arrived_at, .. } = self.first_attempt;
         Some(AwaitedPoller { id: self.id, arrival_us, arrived_at, due })
+    }
+
+    /// `session` returns the state of the connection of its last retry.
+    pub(super) fn mark_silent(&mut self, style: WaitStyle, now: MonotonicTime, session: impl Fn(&C) -> SessionState) {
+        let is_silent_for = |ms| self.refused_at.plus_ms(ms) <= now;
+        let is_gone = || match session(&self.client) {
+            SessionState::Closed => is_silent_for((self.rhythm.longest_ms() + RECONNECT_MS).min(RETRY_WINDOW_MS)),
+            SessionState::Blocked => false,
+            // Other waiters sleep until a message arrives, on another connection.
+            SessionState::Open => style == WaitStyle::Timer && is_silent_for(RETRY_WINDOW_MS),
+        };
+        // Its watcher finds out whether a waiter that a message wakes is still there.
+        self.is_silent =
+            !style.is_woken() && !self.is_delayed() && is_silent_for(RECONNECT_MS) && (self.is_silent || is_gone());
     }
 
     pub(super) fn has_given_up(&self, style: WaitStyle, usual: UsualSleep, now: MonotonicTime) -> bool {

@@ -9,6 +9,7 @@ mod wake_up;
 use std::sync::Arc;
 
 use lockgate_core::domain::MonotonicTime;
+use lockgate_node::sessions::SessionState;
 
 use super::budget::Budget;
 use super::occupancy::{KeySize, Occupancy};
@@ -111,7 +112,7 @@ impl<C> PollerQueue<C> {
 
     /// The pollers that may still be waiting.
     pub fn listed(&self) -> impl Iterator<Item = &Poller<C>> {
-        self.pollers.iter().filter(|poller| !poller.is_skipped || poller.missed_wake_ups == 0)
+        self.pollers.iter().filter(|poller| !poller.is_silent && (!poller.is_skipped || poller.missed_wake_ups == 0))
     }
 
     /// The clients whose retries are being delayed, in order.
@@ -123,9 +124,9 @@ impl<C> PollerQueue<C> {
         self.pollers.iter().find(|poller| poller.id.token_hash == token_hash)
     }
 
-    /// Whether this poller retries only when something wakes it.
+    /// Whether this poller retries only when a message wakes it.
     pub fn is_asleep(&self, token_hash: u64) -> bool {
-        self.listed().any(|poller| poller.id.token_hash == token_hash && (self.style.is_woken() || poller.is_skipped))
+        self.style.is_woken() && self.listed().any(|poller| poller.id.token_hash == token_hash)
     }
 
     fn index_of(&self, token_hash: u64) -> Option<usize> {
@@ -220,6 +221,7 @@ impl<C> PollerQueue<C> {
         }
         poller.id = id;
         poller.client = client;
+        poller.is_silent = false;
         poller.refused_at = poller.refused_at.max(at);
         self.contended_at = self.contended_at.max(at);
         sleep_us
@@ -343,6 +345,11 @@ impl<C> PollerQueue<C> {
         if mean_sleep_us > 0 && self.pollers.is_empty() {
             self.usual_sleep.adopt_mean(mean_sleep_us);
         }
+    }
+
+    /// Stops listing the pollers that no longer retry. `session` returns the state of a client's connection.
+    pub fn mark_silent(&mut self, now: MonotonicTime, session: impl Fn(&C) -> SessionState) {
+        self.pollers.iter_mut().for_each(|poller| poller.mark_silent(self.style, now, &session));
     }
 
     /// Forgets the pollers that have given up. Returns whether the queue is still needed.

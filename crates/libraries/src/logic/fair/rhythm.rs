@@ -59,6 +59,10 @@ impl Rhythm {
         self.count
     }
 
+    pub fn longest_ms(&self) -> u64 {
+        self.longest_us / 1000
+    }
+
     pub fn record(&mut self, sleep_us: u64) {
         self.shortest_us = if self.count == 0 { sleep_us } else { self.shortest_us.min(sleep_us) };
         self.longest_us = self.longest_us.max(sleep_us);

@@ -139,6 +139,8 @@ fn requests_about_recovery_and_inspection_keep_their_wire_form() {
     pin("history_audit|3|k|1|5|6|7|ann", SearchAudit { key: key(), search: search(Some(bytes("ann"))) });
     let notice = HoldNotice { key: key(), hold: 5, ago_us: 6, lease_ms: OrEmpty(None), is_counted: true };
     pin("hold_notices|0||3|k|5|6||1", HoldNotices { notices: vec![notice] });
+    let notice = WaitNotice { key: key(), owner: bytes("ann"), first_us: 5, last_us: 6, has_ended: true };
+    pin("wait_notices|0||3|k|ann|5|6|1", WaitNotices { notices: vec![notice] });
     pin("lapsed|3|k|ann|0", HasLapsed { key: key(), owner: bytes("ann"), is_token: false });
 }
 

@@ -236,8 +236,9 @@ impl LockCommandFilter {
         command: &[u8],
         arg_count: u32,
     ) -> Option<&LockKeyRules> {
-        let may_take_lock =
-            |rules: &LockKeyRules| !rules.is_empty() && WriteCommand::may_take_lock(entry, command, arg_count as usize);
+        let may_take_lock = |rules: &LockKeyRules| {
+            !rules.is_empty() && WriteCommand::may_take_lock(entry, command, arg_count as usize, rules)
+        };
         self.rules
             .as_deref()
             .filter(|rules| !self.is_quorum && (self.observer().is_active(rules) || may_take_lock(rules)))

@@ -118,6 +118,27 @@ fn pollers_that_are_gone_are_forgotten_and_then_the_queue() {
 }
 
 #[test]
+fn a_poller_that_no_longer_retries_is_not_listed_unless_it_may_be_asleep() {
+    use lockgate_node::sessions::SessionState::{Blocked, Closed, Open};
+    for (style, session, expected) in [
+        (WaitStyle::Timer, Closed, [1, 0, 0]),
+        (WaitStyle::Timer, Open, [1, 1, 0]),
+        (WaitStyle::Timer, Blocked, [1, 1, 1]),
+        (WaitStyle::Unordered, Closed, [1, 0, 0]),
+        (WaitStyle::Unordered, Open, [1, 1, 1]),
+    ] {
+        let mut lock = Lock::new(style);
+        lock.poll(&[("ann", 0, 100)], 150);
+        let listed = [1000, 3000, 6000].map(|ms| {
+            lock.queue.mark_silent(at(ms), |_| session);
+            lock.queue.listed().count()
+        });
+        assert_eq!(listed, expected, "{style:?}, {session:?}");
+        assert!(!lock.attempt("ann", 6100) && lock.queue.listed().count() == 1);
+    }
+}
+
+#[test]
 fn a_lock_is_reserved_only_for_a_poller_whose_sleep_the_budget_pays() {
     for (sleep_ms, reserved_ms) in [(100, Some(200)), (1500, None)] {
         let mut lock = Lock::new(WaitStyle::Timer);

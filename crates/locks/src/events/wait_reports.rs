@@ -1,0 +1,88 @@
+//! What this node has yet to tell its peers about waits. A client behind a load balancer can make each attempt through another node.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// The size of one message. Further reports are dropped until it has been sent.
+const QUEUED_BYTES_MAX: usize = 128 << 10;
+/// Besides the name of the key and the owner.
+const REPORT_BYTES: usize = 80;
+/// Most first attempts are never repeated, so a flood of try-locks is not passed on.
+const FIRST_ATTEMPTS_PER_SWEEP_MAX: usize = 256;
+
+/// A wait, or a refused first attempt, as the node of its latest attempt knows it.
+#[derive(Debug, Clone)]
+pub struct WaitReport {
+    pub key: LockKey,
+    pub owner: Box<[u8]>,
+    pub first_at: MonotonicTime,
+    pub last_at: MonotonicTime,
+    pub has_ended: bool,
+}
+
+impl WaitReport {
+    pub(super) fn size_bytes(&self) -> usize {
+        REPORT_BYTES + self.key.name.len() + self.owner.len()
+    }
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    reports: Vec<WaitReport>,
+    bytes: usize,
+    first_attempt_count: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct WaitReports {
+    has_peers: AtomicBool,
+    queue: Mutex<Queue>,
+    pushed: Notify,
+}
+
+impl WaitReports {
+    pub fn set_has_peers(&self, has_peers: bool) {
+        self.has_peers.store(has_peers, Ordering::Relaxed);
+    }
+
+    pub fn reset_limit(&self) {
+        self.queue.lock().first_attempt_count = 0;
+    }
+
+    pub fn push_first_attempt(&self, report: impl FnOnce() -> WaitReport) {
+        let has_room = || {
+            let count = &mut self.queue.lock().first_attempt_count;
+            *count += 1;
+            *count <= FIRST_ATTEMPTS_PER_SWEEP_MAX
+        };
+        if self.has_peers.load(Ordering::Relaxed) && has_room() {
+            self.push(report);
+        }
+    }
+
+    pub fn push(&self, report: impl FnOnce() -> WaitReport) {
+        if !self.has_peers.load(Ordering::Relaxed) {
+            return;
+        }
+        let (report, mut queue) = (report(), self.queue.lock());
+        if queue.bytes + report.size_bytes() <= QUEUED_BYTES_MAX {
+            queue.bytes += report.size_bytes();
+            queue.reports.push(report);
+            self.pushed.notify_one();
+        }
+    }
+
+    /// May also resolve without a report.
+    pub async fn wait_for_report(&self) {
+        self.pushed.notified().await;
+    }
+
+    pub fn take(&self) -> Vec<WaitReport> {
+        let mut queue = self.queue.lock();
+        queue.bytes = 0;
+        std::mem::take(&mut queue.reports)
+    }
+}
