@@ -29,6 +29,7 @@ fn run_scenario_on(scenario: &str, server: &RedisServer, url: &str, config: &str
                 .flat_map(|peer| [peer.port().into(), peer.pid(), lockgate.pid()])
                 .map(|number: u32| number.to_string()),
         )
+        .env("UPSTREAM_PORT", server.port().to_string())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

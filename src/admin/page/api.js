@@ -61,6 +61,8 @@ export class Refused extends Error {
 
 async function read(response) {
   const body = await response.json().catch(() => null);
+  // The rest of this error tells a program which header to send.
+  if (response.status === 401 && body?.error) throw new Refused(401, `${body.error.split(';')[0]}; enter it under "Admin token"`);
   if (!response.ok && response.status !== 503) throw new Refused(response.status, body?.error ?? response.statusText);
   if (body === null) throw new Error('Lockgate did not answer');
   if (body.error) throw new Refused(response.status, body.error);

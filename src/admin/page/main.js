@@ -114,7 +114,8 @@ async function listAgainAndAgain() {
     if (!document.hidden) took = (await list().catch((error) => { state.listError = error.message; show(); })) ?? 0;
     await pause(Math.min(took, LOOK_EVERY));
     // A gap may be only a node that was slow for a moment.
-    const interval = state.gaps.length ? Math.max(2 * LOOK_EVERY, 5 * took) : Math.max(RELIST_MIN, 30 * took);
+    const isSilent = !state.scan && state.gaps.some((gap) => gap.endsWith('did not answer'));
+    const interval = state.gaps.length ? Math.max(2 * LOOK_EVERY, isSilent ? 0 : 5 * took) : Math.max(RELIST_MIN, 30 * took);
     await Promise.race([pause(state.listError ? LOOK_EVERY : interval), requested]);
   }
 }

@@ -10,7 +10,7 @@ const ROWS_MIN = 6;
 /** The width of a letter of a key, relative to the font's size, with some room for wide ones. */
 const LETTER_WIDTH = 0.7;
 const COLUMNS = [
-  ['key', 'Key'], ['owner', 'Owner and client'], ['since', 'Held for'], ['until', 'Lease left'],
+  ['key', 'Key'], ['owner', 'Owner'], ['since', 'Held for'], ['until', 'Lease left'],
   ['waiters', 'Waiting'], ['priority', 'Priority'], ['node', 'Node'],
 ];
 

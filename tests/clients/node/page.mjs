@@ -122,7 +122,7 @@ const stories = {
   /** The other node hangs and dies, and then the page's own hangs. */
   async nodes() {
     await redis.duplicate({ port: Number(peerPort) }).on('error', () => {}).call('LOCK.ACQUIRE', 'deploy', 'ann', 'TTL', 600_000);
-    const upstream = (await redis.info('server')).match(/tcp_port:(\d+)/)[1];
+    const upstream = process.env.UPSTREAM_PORT;
     await redis.duplicate({ port: Number(upstream) }).set('lock:around', 'somebody');
     let commands = '';
     createConnection(Number(upstream), '127.0.0.1').on('data', (lines) => { commands += lines; }).write('MONITOR\r\n');

@@ -82,8 +82,9 @@ fn kind_reply(kind: &KindTotals) -> LockReply {
         ("timeouts", integer(counts.timeouts)),
         ("waited", integer(counts.waited_ms)),
         ("held", integer(counts.held_us / 1000)),
-        ("wait_p99", integer(kind.wait_p99_ms())),
-        ("hold_p99", integer(holds.p99_ms(0))),
+        // A percentile is the upper end of its bucket, which a single duration can be below.
+        ("wait_p99", integer(kind.wait_p99_ms().min(counts.waited_ms))),
+        ("hold_p99", integer(holds.p99_ms(0).min(counts.held_us / 1000))),
         ("overruns", integer(counts.overruns)),
         ("overlaps", integer(counts.overlaps)),
         ("hottest", array(hottest().map(|(name, _)| bulk(name)))),
