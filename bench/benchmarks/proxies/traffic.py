@@ -12,7 +12,16 @@ from harness.report import judged, table
 from harness.rounds import Figures, Rounds, tell
 
 from .kinds import KINDS, SCRIPTS, Kind, one_by_one
-from .routes import DISTANCE_MS, HAPROXY, LOCKGATE, PASSWORD, ROUTES, USER, Place, Routes
+from .routes import (
+    DISTANCE_MS,
+    HAPROXY,
+    LOCKGATE,
+    PASSWORD,
+    ROUTES,
+    USER,
+    Place,
+    Routes,
+)
 
 # Each place, with its numbers of clients.
 SET_UPS = {

@@ -335,7 +335,7 @@ impl Reachability {
         loop {
             let outcome = attempt().await;
             let can_retry = outcome.as_ref().is_err_and(is_unavailable) && !self.connector.is_former();
-            if !can_retry || !self.wait_for_recovery(hold.as_mut()).await {
+            if !can_retry || !Box::pin(self.wait_for_recovery(hold.as_mut())).await {
                 return outcome;
             }
         }

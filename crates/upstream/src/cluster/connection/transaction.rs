@@ -87,8 +87,11 @@ impl TransactionRunner<'_> {
             let is_keyless = self.state.slot.is_none() && !commands.iter().any(|command| command.name == b"exec");
             let (cluster, mut done) = (self.cluster, 0);
             let attempt = self.run_on_node(&node, commands, &mut done);
-            let outcome =
-                if is_keyless { cluster.race_node_failure(&node, attempt).await } else { Some(attempt.await) };
+            let outcome = if is_keyless {
+                Box::pin(cluster.race_node_failure(&node, attempt)).await
+            } else {
+                Some(attempt.await)
+            };
             commands = &mut commands[done..];
             let Some(redirect) = outcome.transpose()?.flatten() else { continue };
             // A retry is safe: closing the redirected connection discarded its queued commands, so none has run.
@@ -142,7 +145,7 @@ impl TransactionRunner<'_> {
     ) -> CommandResult<Option<Redirect>> {
         if self.state.importing_node.is_some()
             && self.state.is_watching
-            && !self.check_keys_migrated(node, commands).await
+            && !Box::pin(self.check_keys_migrated(node, commands)).await
         {
             return Ok(Some(Redirect::TryAgain));
         }
