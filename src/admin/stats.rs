@@ -25,11 +25,16 @@ pub(super) async fn cluster_status(State(admin): State<SharedState>) -> ApiResul
     let (nodes, lock_service) = (reply.as_array().map_or(&[][..], Vec::as_slice), admin.proxy.lock_service());
     let report = lock_service.upstream_health().health_report();
     let sum = |field: &str| nodes.iter().filter_map(|node| node[field].as_u64()).sum::<u64>();
+    // The nodes report their standbys among their waiters.
+    let mut waiters = sum("waiters");
+    if waiters > 0 {
+        waiters = waiters.saturating_sub(lock_service.list_wait_queues(MAX_LISTED_QUEUES).await.total_standbys());
+    }
     Ok(Json(json!({
         "node": lock_service.node_id(),
         "nodes": nodes.len(),
         "leader": nodes.iter().find(|node| node["is_leader"] == 1).map(|node| &node["id"]),
-        "waiters": sum("waiters"),
+        "waiters": waiters,
         "renewed_locks": sum("locks"),
         "lost_nodes": admin.run_lock_command(None, &[b"LOCK.STATS"]).await?["lost_nodes"],
         "mode": lock_service.mode().name(),
@@ -68,15 +73,20 @@ pub(super) async fn list_wait_queues(
     Query(query): Query<QueueStatusQuery>,
 ) -> Json<Value> {
     let service = admin.proxy.lock_service();
-    let (listing, waits) =
+    let (mut listing, waits) =
         tokio::join!(service.list_wait_queues(MAX_LISTED_QUEUES), service.list_longest_waits(MAX_LISTED_QUEUES));
     let longest = &waits[..waits.len().min(LONGEST_WAITS_SHOWING_WAITERS).min(query.show)];
     let wait_by_key: FastMap<_, _> = waits.iter().map(|(key, ms)| (key, ms)).collect();
+    // Queues of standbys are always there, and must not take the places of those that are shown.
+    listing.waiters_by_key.sort_by_key(|(key, waiters)| listing.standbys_by_key.get(key) == Some(waiters));
     let mut entries = Vec::with_capacity(listing.waiters_by_key.len());
     for (index, (key, waiting)) in listing.waiters_by_key.iter().enumerate() {
         let mut queue = json!({
             "db": key.db, "key": bytes_to_json(&key.name), "waiters": waiting, "longest_wait": wait_by_key.get(key),
         });
+        if let Some(standbys) = listing.standbys_by_key.get(key) {
+            queue["standbys"] = json!(standbys);
+        }
         let args = [b"LOCK.QUEUE", &*key.name, b"COUNT", WAITERS_SHOWN_PER_QUEUE];
         if index < query.show.min(MAX_QUEUES_SHOWING_WAITERS) || longest.iter().any(|(other, _)| other == key) {
             match admin.run_lock_command(Some(key.db), &args).await {

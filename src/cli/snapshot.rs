@@ -33,6 +33,8 @@ pub(super) struct LockRow {
     pub fence: u64,
     pub priority: String,
     pub waiters: u64,
+    /// How many of those are standbys.
+    pub standbys: u64,
     /// The remaining lease; `None` for a lock without expiry.
     pub ttl_ms: Option<u64>,
     pub held_ms: Option<u64>,
@@ -42,6 +44,11 @@ pub(super) struct LockRow {
 }
 
 impl LockRow {
+    /// The waiters that are no standbys.
+    pub(super) fn contention(&self) -> u64 {
+        self.waiters.saturating_sub(self.standbys)
+    }
+
     /// The owner for a table; not escaped.
     pub(super) fn describe_owner(&self) -> &[u8] {
         match self.is_free {
@@ -147,13 +154,17 @@ impl Snapshot {
         self.lock_list_error.is_none().then(|| self.locks.iter().filter(|lock| !lock.is_free).count() as u64)
     }
 
-    /// The waiters for the listed locks and for all frozen keys, on all nodes.
+    /// The waiters for the listed locks and for all frozen keys, on all nodes, without the standbys.
     pub(super) fn waiter_count(&self) -> Option<u64> {
         let listed = |is_frozen: bool| -> u64 {
-            self.locks.iter().filter(|lock| lock.frozen_by.is_some() == is_frozen).map(|lock| lock.waiters).sum()
+            self.locks.iter().filter(|lock| lock.frozen_by.is_some() == is_frozen).map(LockRow::contention).sum()
         };
         let frozen: u64 = self.freezes.iter().filter_map(|freeze| freeze.waiters).sum();
         self.lock_list_error.is_none().then(|| listed(false) + listed(true).max(frozen))
+    }
+
+    pub(super) fn standby_count(&self) -> u64 {
+        self.locks.iter().map(|lock| lock.standbys).sum()
     }
 
     pub(super) fn is_lock_list_partial(&self) -> bool {
@@ -185,8 +196,12 @@ impl Snapshot {
         let format = |count: Option<u64>, is_partial: bool| {
             count.map_or("unknown".to_owned(), |count| format!("{count}{}", if is_partial { "+" } else { "" }))
         };
+        let standbys = match self.standby_count() {
+            0 => String::new(),
+            count => format!("   standbys {}", format(Some(count), self.is_waiter_count_partial())),
+        };
         format!(
-            "locks {}   waiting {}   deadlocks {}",
+            "locks {}   waiting {}   deadlocks {}{standbys}",
             format(self.lock_count(), self.is_lock_list_partial()),
             format(self.waiter_count(), self.is_waiter_count_partial()),
             format(
@@ -260,6 +275,7 @@ fn add_free_frozen_keys(Snapshot { locks, freezes, .. }: &mut Snapshot) {
                 frozen_by: Some(freeze.user.clone()),
                 frozen_reason: Some(freeze.reason.clone()),
                 waiters: queue.waiters,
+                standbys: queue.standbys,
                 ..LockRow::default()
             });
         }
@@ -353,6 +369,7 @@ fn parse_lock_row(value: &Value<'_>, now_ms: u64) -> Option<LockRow> {
         fence: map_u64(value, "fence").unwrap_or(0),
         priority: map_text(value, "priority"),
         waiters: map_u64(value, "waiters").unwrap_or(0),
+        standbys: map_u64(value, "standbys").unwrap_or(0),
         ttl_ms: map_u64(value, "ttl"),
         held_ms: map_u64(value, "acquired_at").filter(|at| *at > 0).map(|at| now_ms.saturating_sub(at)),
         longest_wait_ms: map_u64(value, "longest_wait"),

@@ -98,7 +98,7 @@ fn node_cells(node: &NodeRow) -> Vec<String> {
 fn lock_cells(lock: &LockRow) -> Vec<String> {
     vec![
         escape_truncated(&lock.key, 60),
-        lock.waiters.to_string(),
+        lock.contention().to_string(),
         lock.held_ms.map(format_duration_ms).unwrap_or_default(),
         escape_truncated(lock.describe_owner(), 60),
         escape_truncated(&lock.client.describe(), 60),
@@ -106,8 +106,8 @@ fn lock_cells(lock: &LockRow) -> Vec<String> {
 }
 
 fn most_contended_locks(snapshot: &Snapshot) -> Vec<&LockRow> {
-    let mut locks: Vec<&LockRow> = snapshot.locks.iter().filter(|lock| lock.waiters > 0).collect();
-    locks.sort_by_key(|lock| (Reverse(lock.waiters), &lock.key));
+    let mut locks: Vec<&LockRow> = snapshot.locks.iter().filter(|lock| lock.contention() > 0).collect();
+    locks.sort_by_key(|lock| (Reverse(lock.contention()), &lock.key));
     locks.truncate(MAX_CONTENDED_LOCKS);
     locks
 }
@@ -134,7 +134,7 @@ fn status_json(address: &str, snapshot: &Snapshot) -> serde_json::Value {
         "upstreams": upstreams.collect::<Vec<_>>(), "nodes": nodes.collect::<Vec<_>>(),
         "locks": snapshot.lock_count(), "waiters": snapshot.waiter_count(), "is_partial": snapshot.is_lock_list_partial(),
         "freezes": freezes, "errors": errors.into_iter().flatten().collect::<Vec<_>>(),
-        "deadlocks": snapshot.deadlock_count,
+        "deadlocks": snapshot.deadlock_count, "standbys": snapshot.standby_count(),
         "missing_nodes": snapshot.lost_nodes.iter().map(|(id, _)| id).chain(&snapshot.silent_nodes).collect::<Vec<_>>(),
         "detected_families": snapshot.detected_families.iter().map(|pattern| bytes_to_json(pattern)).collect::<Vec<_>>(),
         "detected_family_count": snapshot.detected_family_count,

@@ -72,27 +72,31 @@ fn during_an_outage_status_fails_and_says_what_is_unknown_and_since_when() {
 }
 
 #[test]
-fn status_and_top_show_freezes_and_their_waiters_on_all_nodes() {
+fn status_and_top_show_freezes_their_waiters_and_standbys_on_all_nodes() {
     let nodes = MultiNodeFixture::start(2);
     let (node, mut admin) = (&nodes.nodes[0], nodes.client(0));
     admin.acquires("held", "ann");
+    admin.acquires("leader", "ann");
     assert_eq!(admin.call(&["LOCK.FREEZE", "*", "move\x1b[2J\nnow"]), b"+OK\r\n");
     assert_eq!(admin.run("LOCK.FREEZE h* newer TTL 600000").text(), "OK");
     let _waiters = [(0, "free", "bob"), (1, "free", "cat"), (1, "held", "dan")]
         .map(|(number, key, owner)| nodes.enqueue(number, key, owner, ""));
+    let _standbys = [(0, "free", "eve"), (1, "held", "eve"), (0, "leader", "eve"), (1, "leader", "fay")]
+        .map(|(number, key, owner)| nodes.enqueue(number, key, owner, "STANDBY"));
     let freeze = r"* (2 waiting): move\x1b[2J\nnow, by default since 20";
     let (code, text) = status(node, &[]);
-    for part in [freeze, "h* (1 waiting): newer", "locks 1   waiting 3 ", "(free, frozen)"] {
+    for part in [freeze, "h* (1 waiting): newer", "locks 2   waiting 3   deadlocks 0   standbys 4", "(free, frozen)"] {
         assert!(code == Some(0) && text.contains(part), "{part} in {text}");
     }
     let found: Value = serde_json::from_str(&status(node, &["--json"]).1).unwrap();
     let (first, contended) = (&found["freezes"][0], &found["contended"][0]);
     let figures = json!([found["locks"], found["waiters"], first["reason"], first["waiters"], contended["key"]]);
-    assert_eq!(figures, json!([1, 3, "move\x1b[2J\nnow", 2, "free"]), "{found}");
+    assert_eq!(figures, json!([2, 3, "move\x1b[2J\nnow", 2, "free"]), "{found}");
+    assert_eq!(found["contended"].as_array().unwrap().len(), 2, "standbys are no contention: {found}");
 
     let (_, table) = run("top", node, &[]);
     let row: Vec<&str> = table.lines().nth(1).unwrap().split_whitespace().collect();
-    assert!(row == ["free", "(free,", "frozen)", "2"] && table.contains(freeze), "{table}");
+    assert!(row == ["free", "(free,", "frozen)", "3"] && table.contains(freeze), "{table}");
     let rows: Value = serde_json::from_str(run("top", node, &["--json"]).1.lines().next().unwrap()).unwrap();
     assert_eq!(json!([rows[0]["held"], rows[1]["held"], rows[1]["frozen_reason"]]), json!([false, true, "newer"]));
 }
@@ -102,13 +106,17 @@ fn the_waiters_of_more_frozen_keys_than_are_listed_are_counted_everywhere() {
     let server = RedisServer::start();
     let node = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], None);
     assert_eq!(node.wire().run("LOCK.FREEZE * x").text(), "OK");
+    let mut standby = node.wire();
+    assert_eq!(standby.run("LOCK.ACQUIRE leader a WAIT 600000 ASYNC STANDBY").int(), 0);
     let mut waiters: Vec<_> = (0..105).map(|_| node.wire()).collect();
     waiters.iter_mut().enumerate().for_each(|(number, waiter)| waiter.send_waiting_acquire(&format!("k{number}"), "a"));
     eventually("all wait", || (node.wire().run("LOCK.STATS").field("queue_depth").int() == 105).then_some(()));
     let text = status(&node, &[]).1;
     assert!(text.contains("locks 0   waiting 105 "), "{text}");
     let admin = Admin::of(&node);
-    assert_eq!(admin.get("/api/queue-status")["queue_depth"], 105);
+    let queues = admin.get("/api/queue-status");
+    assert_eq!((&queues["queue_depth"], &queues["queues"][105]["standbys"]), (&json!(105), &json!(1)));
+    assert_eq!(admin.get("/api/cluster/status")["waiters"], 105);
     assert!(admin.ask("GET", "/metrics").body.contains("queue_depth 105\n"));
 }
 

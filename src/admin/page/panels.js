@@ -3,6 +3,7 @@
 import { compact } from './charts.js';
 import { ageOf, nodeNow } from './clock.js';
 import { $, bytes, clockTime, h, plural, say, shown, ticking, time } from './dom.js';
+import { describeQueues } from './tiles.js';
 
 /** So many of those who are next are told with a queue. */
 const NEXT_MAX = 6;
@@ -37,7 +38,7 @@ function mode({ mode, shadow }) {
 export function queues(told, isDown, onOpen, holderOf) {
   const shownQueues = told.queues.filter((queue) => queue.next?.length).sort((a, b) => b.longest_wait - a.longest_wait);
   const none = isDown || told.silent_nodes.length || told.queues.some((queue) => !queue.next) ? 'The waiters cannot be listed right now.' : 'No lock has waiters.';
-  say($('queues-count'), told.queues.length && !isDown ? `${plural(told.queue_depth, 'waiter')} for ${plural(told.queues.length, 'key')}` : '');
+  say($('queues-count'), told.queues.length && !isDown ? `${plural(told.queue_depth, 'waiter')} ${describeQueues(told)}` : '');
   // A button that is replaced under a finger gets no click.
   if ($('queue-list').querySelector('button:active')) return;
   put($('queue-list'), [none, shownQueues.map(({ key, db, waiters, next, longest_wait: longest }) => [key, db, waiters, Math.floor(longest / 1000), holderOf({ key, db })?.isFrozen, next.map((w) => [w.owner, w.priority, Math.floor(w.waited / 1000)]), holderOf({ key, db })?.ownerText])], () => {

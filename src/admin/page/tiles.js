@@ -45,7 +45,14 @@ function showWaiters({ stats, queues, outage }) {
   const silent = queues.silent_nodes;
   if (outage) setTile('waiting', UNKNOWN, `${number(stats.queue_depth)} on this node`);
   else if (silent.length) setTile('waiting', `${number(queues.queue_depth)}+`, `no answer from ${silent.map(shown).join(', ')}`, true);
-  else setTile('waiting', number(queues.queue_depth), `for ${plural(queues.queues.length, 'key')}`);
+  else setTile('waiting', number(queues.queue_depth), describeQueues(queues));
+}
+
+/** What follows the number of waiters, in which standbys do not count. */
+export function describeQueues({ queues }) {
+  const contended = queues.filter(({ waiters, standbys = 0 }) => waiters > standbys);
+  const standbys = queues.reduce((sum, queue) => sum + (queue.standbys ?? 0), 0);
+  return `for ${plural(contended.length, 'key')}${standbys ? ` · ${plural(standbys, 'standby')}` : ''}`;
 }
 
 function showDeadlocks({ stats, deadlocks, queues, outage }) {

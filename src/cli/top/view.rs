@@ -224,7 +224,9 @@ impl TopView {
         let lines: Vec<Line<'static>> = match (&self.snapshot.wait_graph_error, &self.snapshot.wait_for_edges[..]) {
             (Some(error), _) => vec![Line::from(format!("unknown: {error}"))],
             (None, []) if self.snapshot.is_outage() => vec![Line::from("unknown")],
-            (None, []) if self.snapshot.waiter_count() == Some(0) => vec![Line::from("no waiters")],
+            (None, []) if self.snapshot.waiter_count() == Some(0) && self.snapshot.standby_count() == 0 => {
+                vec![Line::from("no waiters")]
+            }
             (None, []) => vec![Line::from("no holder is known to block a waiter")],
             (None, edges) => format_wait_graph(edges).into_iter().map(Line::from).collect(),
         };

@@ -48,7 +48,7 @@ impl LockService {
 
             R::WaitNotices { notices } => locks.on_wait_notices(notices),
             R::CountWaiters { key } => origin.respond(inspection.local_waiters.count(&key)),
-            R::ListQueues { max } => origin.respond(inspection.waiter_counts.local_queues(max)),
+            R::ListQueues { max } => origin.respond(inspection.waiter_counts.encode_local_queues(max)),
             R::ListLongestWaits { max } => origin.respond(inspection.waiter_counts.local_longest_waits(max)),
             R::RankOfWaiter { key, owner } => origin.respond(waiters.local_rank(&key, &owner)),
             R::CountWaitersAhead { key, rank } => origin.respond(waiters.local_waiters_ahead(&key, rank)),

@@ -10,6 +10,7 @@ use lockgate_store::freezes::Freeze;
 use lockgate_upstream::call::Caller;
 
 use super::name_access::drop_denied;
+use super::queue_lengths::standbys_field;
 use super::{NameAccess, WaiterCounts};
 use crate::holders::{LockAccess, LockReader};
 
@@ -23,6 +24,8 @@ struct FrozenQueue {
     freeze_index: usize,
     key: LockKey,
     waiters: u64,
+    /// How many of those are standbys, if any are.
+    standbys: Option<u64>,
 }
 
 pub struct FreezeListing<'a> {
@@ -57,8 +60,8 @@ impl FreezeListing<'_> {
         let describe = |(index, freeze): (usize, Freeze)| {
             let left_ms = (freeze.until_us != Freeze::NO_END)
                 .then(|| freeze.until_us.saturating_sub(freezes.now_us()).div_ceil(1000));
-            let waiters: u64 =
-                queues.iter().filter(|queue| queue.freeze_index == index).map(|queue| queue.waiters).sum();
+            let counted = |queue: &FrozenQueue| queue.waiters.saturating_sub(queue.standbys.unwrap_or(0));
+            let waiters: u64 = queues.iter().filter(|queue| queue.freeze_index == index).map(counted).sum();
             let own_queues = listed.as_ref().map_or(LockReply::Nil, |listed| {
                 array(listed.iter().filter(|(of, _)| *of == index).map(|(_, queue)| queue.clone()))
             });
@@ -77,12 +80,18 @@ impl FreezeListing<'_> {
 
     /// The queues of all responding nodes that one of `active` covers, longest first.
     async fn find_frozen_queues(&self, active: &[Freeze]) -> Vec<FrozenQueue> {
-        let queues = self.waiter_counts.list_queues(usize::MAX).await.waiters_by_key;
+        let queues = self.waiter_counts.list_queues(usize::MAX).await;
         let to_frozen = |(key, waiters): (LockKey, u64)| {
             let freeze = self.node.store.freezes().find(&key)?;
-            Some(FrozenQueue { freeze_index: active.iter().position(|other| *other == freeze)?, key, waiters })
+            let standbys = queues.standbys_by_key.get(&key).copied();
+            Some(FrozenQueue {
+                freeze_index: active.iter().position(|other| *other == freeze)?,
+                key,
+                waiters,
+                standbys,
+            })
         };
-        queues.into_iter().filter_map(to_frozen).collect()
+        queues.waiters_by_key.into_iter().filter_map(to_frozen).collect()
     }
 
     /// The reply entries of the first queues whose keys the client may read, each with its `freeze_index`.
@@ -91,15 +100,16 @@ impl FreezeListing<'_> {
         ctx: &RequestContext<C>,
         queues: &[FrozenQueue],
     ) -> Result<Vec<(usize, LockReply)>, StoreError> {
-        let describe = async |FrozenQueue { freeze_index, key, waiters }: &FrozenQueue| {
+        let describe = async |FrozenQueue { freeze_index, key, waiters, standbys }: &FrozenQueue| {
             let is_held = match self.reader.read_lock(&ctx.client_link, key, LockAccess::Read).await {
                 Ok(held) => held.is_some_and(|held| !held.is_reserved_for_waiter()),
                 Err(error) if error.is_permission_denied() => return Ok(None),
                 Err(error) if error.is_wrong_type() || matches!(error, StoreError::NotALock(_)) => true,
                 Err(error) => return Err(error),
             };
-            let fields =
+            let mut fields =
                 vec![("key", bulk(&key.name)), ("waiters", integer(*waiters)), ("held", integer(u64::from(is_held)))];
+            fields.extend(standbys_field(*standbys));
             Ok(Some((*freeze_index, LockReply::Map(fields))))
         };
         let readable = drop_denied(ctx, queues.iter().map(|queue| queue.key.clone()).collect()).await?;

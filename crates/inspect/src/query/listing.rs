@@ -21,6 +21,7 @@ use super::list_cursors::ListCursors;
 use super::lock_scan::{LockScanner, Viewer, matcher};
 use super::outage::{name_missing_nodes, read_unless_down};
 use super::queue_lengths::WaiterCounts;
+use super::queue_lengths::standbys_field;
 use super::waiters::RPC_LIST_ENTRIES_MAX;
 use crate::holders::{HolderLookup, HolderQuery, HolderReport, LockReader, LockState};
 
@@ -199,8 +200,10 @@ impl LockListing {
             let (counts, waits) = (FastMap::from_iter(queues.waiters_by_key), waits.map(FastMap::from_iter));
             locks.extend(listed.iter().map(|((key, lock), report)| {
                 let mut info = self.lock_info_reply(key, lock, counts.get(key).copied().unwrap_or(0), report);
-                if let (LockReply::Map(fields), Some(waits)) = (&mut info, &waits) {
-                    fields.push(("longest_wait", waits.get(key).map_or(LockReply::Nil, |ms| integer(*ms))));
+                if let LockReply::Map(fields) = &mut info {
+                    let longest_ms = waits.as_ref().map(|waits| waits.get(key).copied());
+                    fields.extend(longest_ms.map(|ms| ("longest_wait", ms.map_or(LockReply::Nil, integer))));
+                    fields.extend(standbys_field(queues.standbys_by_key.get(key).copied()));
                 }
                 name_missing_nodes(info, &queues.silent_peers)
             }));

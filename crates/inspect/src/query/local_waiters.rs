@@ -94,6 +94,14 @@ impl LocalWaiters {
         (self.wait_queues.waiter_count(key) + self.unqueued_pollers(key).len()) as u64
     }
 
+    /// How many of the waiters for `key` are standbys.
+    pub fn count_standbys(&self, key: &LockKey) -> u64 {
+        let now = self.node.clock.now();
+        let count =
+            self.wait_queues.read_queue(key, |queue| queue.waiter_count() - queue.counted_waits_ms(now).count());
+        count.unwrap_or(0) as u64
+    }
+
     /// The number of waiters for all keys, and the longest wait of a key's first waiter, in ms.
     pub fn totals(&self) -> (u64, u64) {
         let queued = self.wait_queues.count_waits(self.node.clock.now());

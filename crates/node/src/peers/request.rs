@@ -95,7 +95,7 @@ requests! {
     "wait_notices" => WaitNotices { notices: Vec<WaitNotice> },
     /// Asks how many of the peer's calls wait for the key.
     "waiters" => CountWaiters { [key: LockKey] },
-    /// Asks for up to `max` keys that have waiters, with their waiter counts.
+    /// Asks for up to `max` keys that have waiters, with their waiter counts, and how many of those are standbys.
     "queues" => ListQueues { max: usize },
     /// Asks for up to `max` keys that have waiters, with the longest wait for each in ms.
     "long_waits" => ListLongestWaits { max: usize },
