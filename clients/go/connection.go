@@ -29,6 +29,8 @@ const (
 	ordinaryCall callKind = iota
 	// An urgent call does not wait behind one that hangs. The connection is cut instead, and all ask again on separate ones.
 	urgentCall
+	// An ephemeral call gets as many connections as an urgent one, but cuts none.
+	ephemeralCall
 	// A poll ends when another command follows it, so it delays nothing.
 	pollCall
 )

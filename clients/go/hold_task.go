@@ -203,8 +203,11 @@ func (t *holdTask) recordReply(sent *call) {
 
 // callKind is that of a request, a cancellation or a release. The connection of an ephemeral lock must never be cut.
 func (t *holdTask) callKind() callKind {
-	if t.isSlow || t.hold.request.isEphemeral {
+	switch {
+	case t.isSlow:
 		return ordinaryCall
+	case t.hold.request.isEphemeral:
+		return ephemeralCall
 	}
 	return urgentCall
 }

@@ -24,7 +24,7 @@ type Holder struct {
 
 // Holders lists who holds the lock now, in any process.
 func (l *Locks) Holders(ctx context.Context, key string) ([]Holder, error) {
-	if err := checkClient(l.client); err != nil {
+	if err := l.refuseClient(); err != nil {
 		return nil, err.withKey(key)
 	}
 	cmd := redis.NewCmd(ctx, "LOCK.HOLDERS", l.prefix+key)

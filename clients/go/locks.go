@@ -14,6 +14,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -32,6 +33,8 @@ type Locks struct {
 	logger   *slog.Logger
 	closed   chan struct{}
 	sessions sessions
+	// Set at the first grant.
+	clientCheck atomic.Pointer[clientCheck]
 
 	mu   sync.Mutex
 	held map[*acquisition]struct{}
@@ -127,11 +130,16 @@ func (l *Locks) acquireAll(ctx context.Context, parent *acquisition, keys []stri
 }
 
 func (l *Locks) acquire(ctx context.Context, parent *acquisition, r *request) (*Lock, *Error) {
-	if err := checkClient(l.client); err != nil {
+	if err := l.refuseClient(); err != nil {
 		return nil, err.withKey(r.keys[0])
 	}
 	a := newAcquisition(ctx, l, parent, r)
 	err := a.start(ctx)
+	if err == nil {
+		if err = l.awaitClientCheck(ctx, a.holds[0].name); err != nil {
+			err = err.withKey(r.keys[0])
+		}
+	}
 	if err == nil {
 		err = l.remember(a)
 	}

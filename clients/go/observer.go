@@ -14,7 +14,7 @@ import (
 // It outlasts outages, on a connection of its own. [Locks.Close] ends it without an error. Any other error, also that of ctx, is its last item.
 func (l *Locks) Observe(ctx context.Context, key string) iter.Seq2[*Leader, error] {
 	return func(yield func(*Leader, error) bool) {
-		if err := checkClient(l.client); err != nil {
+		if err := l.refuseClient(); err != nil {
 			yield(nil, err.withKey(key))
 			return
 		}

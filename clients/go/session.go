@@ -74,7 +74,7 @@ func (s *session) choose(preferred *connection, kind callKind, now time.Time) *c
 		}
 	}
 	limit := maxConnections
-	if kind == urgentCall {
+	if kind != ordinaryCall {
 		limit = maxUrgentConnections
 	}
 	if at := chooseByLoad(loads, s.isAlwaysIsolated || now.Before(s.isolatesUntil), limit); at >= 0 {

@@ -1,6 +1,11 @@
 //! The packages for Python, TypeScript, Go and Rust. The steps are in `tests/clients/python/packages`.
 
-use lockgate_testkit::tools;
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use lockgate_client::Locks;
+use lockgate_testkit::relay::{Direction, Filter, Link, Relay};
+use lockgate_testkit::{Fixture, tools};
 
 #[track_caller]
 fn check(arguments: &[&str]) {
@@ -26,7 +31,7 @@ mod behaviour {
     }
 
     #[test]
-    fn a_leader_outlasts_a_failover_and_campaigns_again_after_a_loss() {
+    fn a_leader_outlasts_a_failover_of_the_production_set_up_and_campaigns_again_after_a_loss() {
         check(&["election"]);
     }
 
@@ -89,6 +94,35 @@ fn node_programs_load_the_package_in_jest_and_with_either_kind_of_module() {
 #[test]
 fn go_programs_follow_their_contexts_and_leave_no_goroutine() {
     check(&["go_programs"]);
+}
+
+/// Records what a client sends.
+#[derive(Clone, Default)]
+struct Requests(Arc<Mutex<Vec<u8>>>);
+
+impl Filter for Requests {
+    fn forward_requests(&self, bytes: &mut [u8], link: &Link) -> io::Result<()> {
+        self.0.lock().unwrap().extend_from_slice(bytes);
+        link.send(Direction::ToTarget, bytes)
+    }
+}
+
+#[tokio::test]
+async fn a_free_lock_and_its_release_take_two_round_trips_in_rust() {
+    let (fixture, requests) = (Fixture::new(), Requests::default());
+    let recorder = requests.clone();
+    let relay = Relay::with_filter(&[fixture.lockgate.addr()], move || recorder.clone());
+    let locks = Locks::new(&redis::Client::open(relay.url()).unwrap());
+    locks.connect().await.unwrap();
+    requests.0.lock().unwrap().clear();
+    for _ in 0..2 {
+        locks.acquire("free").await.unwrap().release().await.unwrap();
+    }
+    let sent = String::from_utf8(requests.0.lock().unwrap().clone()).unwrap();
+    let lines: Vec<&str> = sent.lines().collect();
+    let commands: Vec<&str> =
+        lines.windows(3).filter(|lines| lines[0].starts_with('*')).map(|lines| lines[2]).collect();
+    assert_eq!(commands, ["LOCK.ACQUIRE", "LOCK.RELEASE"].repeat(2));
 }
 
 #[test]

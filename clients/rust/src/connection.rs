@@ -23,7 +23,7 @@ use crate::sync::{Mutex, OnDrop};
 const SILENCE_LIMIT_S: u64 = 4;
 const IDLE_LIMIT_S: u64 = 10;
 /// Replies come in order, so a command for a master that hangs delays all later ones. After this long, they use another connection.
-const STALL_TIME: Duration = Duration::from_millis(300);
+pub(crate) const STALL_TIME: Duration = Duration::from_millis(300);
 const POLL_WAIT_MS: u64 = 1000;
 /// How long a node that is shutting down may take to name its peers.
 const LAST_REPLY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -43,7 +43,7 @@ pub trait Connector: Send + Sync + 'static {
 pub(crate) enum Role {
     /// All holds. It is given up whenever another serves them better.
     Regular,
-    /// The ephemeral holds, which end with it. So it carries few commands that can hang, and is never given up.
+    /// The ephemeral holds, which end with it. So it is never given up, and no request waits behind another on it.
     Ephemeral,
     /// One call that blocks it, or that needs it to be closed afterwards.
     Private,

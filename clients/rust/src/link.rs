@@ -139,12 +139,12 @@ async fn connect_when_overdue(
         while !connection.is_stalled() {
             sleep_until(connection.stalls_at().max(Instant::now() + Duration::from_millis(1))).await;
         }
-        return session.connect_spare(None).await.ok();
+        return session.connect_spare(Role::Regular, None).await.ok();
     }
     // The command is slow by itself, so only another node can do better.
     sleep(patience).await;
     session.may_have_several_nodes().then_some(())?;
-    session.connect_spare(Some(connection.address())).await.ok()
+    session.connect_spare(Role::Regular, Some(connection.address())).await.ok()
 }
 
 /// A future that goes on in a task of its own if it is dropped.

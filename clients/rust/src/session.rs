@@ -1,4 +1,5 @@
-//! The connections of one `Locks`. All holds share one, which opens on demand. There are more only while replies are overdue.
+//! The connections of one `Locks`. All holds share one, which opens on demand. There are more only while replies are overdue, or
+//! for ephemeral holds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,10 +7,10 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use redis::{Client, Cmd, ConnectionAddr, ConnectionInfo};
-use tokio::sync::{Mutex as AsyncMutex, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Mutex as AsyncMutex, Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::connection::{Connection, Connector, Role};
+use crate::connection::{Connection, Connector, Role, STALL_TIME};
 use crate::error::{Error, ErrorKind};
 use crate::nodes::Directory;
 use crate::sync::Mutex;
@@ -18,7 +19,10 @@ use crate::sync::Mutex;
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long an attempt to connect runs alone before the next node is tried too.
 const STAGGER: Duration = Duration::from_millis(250);
+/// For each role.
 const CONNECTIONS_MAX: usize = 128;
+/// More ephemeral requests take turns, unless replies are overdue.
+const EPHEMERAL_REQUESTS_MAX: usize = 8;
 const OPENING_SPARES_MAX: usize = 8;
 /// While the upstream is down every node fails, so the session moves on no faster than this.
 const MOVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,6 +35,7 @@ pub(crate) struct Session {
     /// Held while a shared connection is opened. It has the last failure, which the calls that have waited for that attempt share.
     opening: AsyncMutex<Option<(Instant, Error)>>,
     opening_spares: Semaphore,
+    ephemeral_requests: Semaphore,
     /// For the releases after the runtime has shut down. The inner `None` means that no node has answered.
     blocking: Mutex<Option<Option<redis::Connection>>>,
 }
@@ -43,6 +48,7 @@ impl Session {
             connections: Mutex::default(),
             opening: AsyncMutex::default(),
             opening_spares: Semaphore::new(OPENING_SPARES_MAX),
+            ephemeral_requests: Semaphore::new(EPHEMERAL_REQUESTS_MAX),
             blocking: Mutex::default(),
         }
     }
@@ -80,17 +86,29 @@ impl Session {
     }
 
     /// A connection on which a command has to wait for no other, if possible not to the node `avoided`.
-    pub async fn connect_spare(&self, avoided: Option<&ConnectionAddr>) -> Result<Arc<Connection>, Error> {
+    pub async fn connect_spare(&self, role: Role, avoided: Option<&ConnectionAddr>) -> Result<Arc<Connection>, Error> {
         let _permit = self.opening_spares.acquire().await;
         let idle = self.find(|connection| {
             let is_idle = !connection.has_unanswered_commands() && !connection.is_retired();
-            is_idle && connection.role == Role::Regular && Some(connection.address()) != avoided
+            is_idle && connection.role == role && Some(connection.address()) != avoided
         });
+        let is_full = || self.connections.lock().iter().filter(|other| other.role == role).count() >= CONNECTIONS_MAX;
         match idle {
             Some(connection) => Ok(connection),
-            None if self.connections.lock().len() >= CONNECTIONS_MAX => self.connect(Role::Regular).await,
-            None => self.open(Role::Regular, avoided).await,
+            None if is_full() => self.connect(role).await,
+            None => self.open(role, avoided).await,
         }
+    }
+
+    /// The connection for an ephemeral request, and a turn to keep until its reply. Such a request cannot be copied to get past one
+    /// that hangs, because its lock would also end with the connection of the copy. So it waits behind none.
+    pub async fn connect_ephemeral(&self) -> Result<(Arc<Connection>, Option<SemaphorePermit<'_>>), Error> {
+        let turn = timeout(STALL_TIME, self.ephemeral_requests.acquire()).await.ok().and_then(Result::ok);
+        // The first connection is opened only once for all that wait, also during an outage.
+        if self.find(|connection| connection.role == Role::Ephemeral).is_none() {
+            self.connect(Role::Ephemeral).await?;
+        }
+        Ok((self.connect_spare(Role::Ephemeral, None).await?, turn))
     }
 
     /// Moves on to another node after `connection` has failed to serve a call, in case the fault is its node's.

@@ -47,7 +47,7 @@ interface Ioredis {
 
 interface NodeRedis {
   _keyPrefix?: string | Buffer;
-  options?: { socket?: object; database?: number; legacyMode?: boolean };
+  options?: { socket?: { host?: string; port?: number }; database?: number; legacyMode?: boolean };
   masters?: unknown[];
   getMasterNode?: unknown;
   destroy?: () => void;
@@ -60,7 +60,6 @@ interface NodeRedis {
   connect(): Promise<unknown>;
   disconnect(): Promise<unknown>;
   isOpen: boolean;
-  isReady: boolean;
   unref(): void;
 }
 
@@ -152,7 +151,28 @@ function adaptIoredis(client: Ioredis): Adapter {
   };
 }
 
-/** node-redis does not tell which database it has selected. So the server is asked once, and later calls of `select` are noted. */
+/** node-redis does not tell which database it has selected, so the server is asked. `onAnswer` is also called if that takes too long to wait for. */
+function askDatabase(client: NodeRedis, onAnswer: (db: number) => void): Promise<unknown> {
+  const ask = async () => {
+    const db = /\bdb=(\d+)/.exec(String(await client.sendCommand(["CLIENT", "INFO"]).catch(() => "")))?.[1];
+    if (db !== undefined) onAnswer(Number(db));
+  };
+  return client.isOpen ? Promise.race([ask(), sleep(CLIENT_INFO_TIMEOUT_MS, undefined, { ref: false })]) : Promise.resolve();
+}
+
+/** A pool or a Sentinel client has several connections, and a `SELECT` moves only one. The returned function takes any, and asks until that passes. */
+function refuseSelect(): (member: NodeRedis) => Promise<void> {
+  let asking: Promise<unknown> | undefined;
+  let selected: number | undefined;
+  return async (member) => {
+    await (asking ??= askDatabase(member, (db) => (selected = db)));
+    if (selected === undefined || selected === (member.options?.database ?? 0)) return;
+    asking = undefined;
+    throw new LockError(`one of the client's connections has selected database ${String(selected)}; create the client with that database`);
+  };
+}
+
+/** Asks for the database of a plain client once, and notes later calls of `select`. */
 function followSelect(client: NodeRedis): { database: Database; learn: () => Promise<unknown> } {
   let selected = client.options?.database ?? 0;
   let learning: Promise<unknown> | undefined;
@@ -164,12 +184,18 @@ function followSelect(client: NodeRedis): { database: Database; learn: () => Pro
       return reply;
     });
   }
-  const ask = async () => {
-    const info = await client.sendCommand(["CLIENT", "INFO"]).catch(() => "");
-    selected = Number(/\bdb=(\d+)/.exec(String(info))?.[1] ?? selected);
-  };
-  const learn = () => (learning ??= client.isReady ? Promise.race([ask(), sleep(CLIENT_INFO_TIMEOUT_MS, undefined, { ref: false })]) : Promise.resolve());
+  const learn = () => (learning ??= askDatabase(client, (db) => (selected = db)));
   return { database: new Database(() => selected), learn };
+}
+
+/** Every node is a Sentinel, and answers for any name. If the client has mapped this node's address, the others could lead anywhere from here. */
+async function findOtherNodes(own: NodeRedis): Promise<object[]> {
+  const ask = async (subcommand: string) => (await own.sendCommand(["SENTINEL", subcommand, "lockgate"]).catch(() => [])) as unknown[];
+  const [master, others] = await Promise.all([ask("GET-MASTER-ADDR-BY-NAME"), ask("SENTINELS")]);
+  const nodes = others.map(toMap).map(({ ip, port }) => ({ host: ip, port: Number(port) }));
+  const { host, port } = own.options?.socket ?? {};
+  const isListed = [{ host: master[0], port: Number(master[1]) }, ...nodes].some((node) => node.host === host && node.port === port);
+  return isListed ? nodes : [];
 }
 
 function adaptNodeRedis(client: NodeRedis): Adapter {
@@ -178,6 +204,7 @@ function adaptNodeRedis(client: NodeRedis): Adapter {
   const isSentinel = client.getMasterNode !== undefined;
   const selection = isCluster || isSentinel || client.execute ? undefined : followSelect(client);
   const database = selection?.database ?? new Database(() => undefined);
+  const checkDatabase = selection?.learn ?? (isCluster ? undefined : refuseSelect());
   /** The other nodes of a Sentinel client, which itself stays with a node that is frozen. */
   let otherNodes: { model: NodeRedis; address: object }[] = [];
   const findPlainClient = async () => {
@@ -197,7 +224,7 @@ function adaptNodeRedis(client: NodeRedis): Adapter {
     async createTransport(onEnd, isReplacement) {
       const other = isReplacement ? pick([null, ...otherNodes]) : null;
       const model = other?.model ?? (await findPlainClient());
-      await selection?.learn();
+      await checkDatabase?.(model);
       const db = database.pin();
       const own = model.duplicate({
         socket: { ...model.options?.socket, ...other?.address, reconnectStrategy: false, socketTimeout: undefined },
@@ -216,9 +243,7 @@ function adaptNodeRedis(client: NodeRedis): Adapter {
           own.unref();
           if (db !== undefined && db !== (own.options?.database ?? 0)) await own.sendCommand(["SELECT", String(db)]);
           if (!isSentinel || other) return;
-          // Every node is a Sentinel, and answers for any name.
-          const nodes = (await own.sendCommand(["SENTINEL", "SENTINELS", "lockgate"]).catch(() => [])) as unknown[];
-          otherNodes = nodes.map(toMap).map(({ ip, port }) => ({ model, address: { host: ip, port: Number(port) } }));
+          otherNodes = (await findOtherNodes(own)).map((address) => ({ model, address }));
         },
         send: (command) => own.sendCommand(command),
         destroy() {

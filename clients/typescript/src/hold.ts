@@ -347,14 +347,13 @@ export class Hold implements Listener {
     // An unanswered request may have got another fence.
     const fence = this.#hasUnansweredRequest ? [] : ["FENCE", String(this.fence)];
     const ownConnection = this.#home.connection;
-    const link = this.#loss ? this.#regular : this.#home;
     let sentCount = 0;
     for (;;) {
       try {
         this.#checkEphemeral(ownConnection);
-        await this.#connect(link);
+        await this.#connect(this.#regular);
         sentCount++;
-        const reply = await link.call("LOCK.RELEASE", fence);
+        const reply = await this.#regular.call("LOCK.RELEASE", fence);
         if (reply !== 1 && this.#wasGranted && sentCount === 1) this.lose("it was no longer held at its release");
         return;
       } catch (error) {

@@ -37,6 +37,8 @@ export class Link {
   }
 
   async connect(isRenewal: boolean): Promise<Connection> {
+    const patientUntil = performance.now() + STALL_MS;
+    while (this.session.isBusy() && performance.now() < patientUntil) await this.session.awaitReply(patientUntil - performance.now());
     this.connection?.detach(this.#listener);
     const connection = this.session.chooseConnection(isRenewal ? undefined : this.connection, !isRenewal && !this.#isSlow);
     this.connection = connection;
@@ -84,6 +86,7 @@ export class Link {
       return value;
     } finally {
       stopWatching?.();
+      this.session.onReply();
     }
   }
 }

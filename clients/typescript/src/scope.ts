@@ -101,6 +101,8 @@ export class Scope {
 
   async *observe(key: string, signal: AbortSignal | undefined): AsyncGenerator<Leader | null, void> {
     if (typeof key !== "string") throw new TypeError("observe() needs a key");
+    const change = this.shared.adapter.database.findChange();
+    if (change) throw withKey(change, key);
     yield* observeLeader(this.shared.adapter, key, AbortSignal.any([this.closing.signal, ...(signal ? [signal] : [])]), this.logger);
     signal?.throwIfAborted();
   }

@@ -53,6 +53,43 @@ func TestEverySetUpLocksAndGuardsInTheClientsDatabase(t *testing.T) {
 	}
 }
 
+// prefixHook puts a prefix before the first argument of each lock command.
+type prefixHook struct{}
+
+func (prefixHook) DialHook(next redis.DialHook) redis.DialHook { return next }
+
+func (prefixHook) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
+	return next
+}
+
+func (prefixHook) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
+	return func(ctx context.Context, cmd redis.Cmder) error {
+		if strings.HasPrefix(cmd.Name(), "lock.") {
+			cmd.Args()[1] = "app:" + cmd.Args()[1].(string)
+		}
+		return next(ctx, cmd)
+	}
+}
+
+func TestAClientWhoseCommandsGoElsewhereIsRefused(t *testing.T) {
+	for name, divert := range map[string]func(*redis.Client){
+		"SELECT": func(client *redis.Client) { expect(t, client.Do(t.Context(), "SELECT", 2).Err()) },
+		"hook":   func(client *redis.Client) { client.AddHook(prefixHook{}) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			client := redis.NewClient(&redis.Options{Addr: nodeAddress(t), PoolSize: 1})
+			defer client.Close()
+			divert(client)
+			locks := lockgate.New(client)
+			defer locks.Close()
+			// A lock does not wait long for the check.
+			eventually(t, "a lock is refused", func() bool {
+				return errors.Is(locks.Do(t.Context(), t.Name(), func(context.Context, *lockgate.Lock) error { return nil }), lockgate.ErrInvalid)
+			})
+		})
+	}
+}
+
 func TestAClientThatCouldSendOneKeyToTwoServersIsRefused(t *testing.T) {
 	address := nodeAddress(t)
 	plain := redis.NewClient(&redis.Options{Addr: address})

@@ -44,7 +44,7 @@ async function connectNodeRedis({ library, mode, host, port, db, username, passw
 }
 
 const { client, disconnect } = await (settings.library.startsWith("ioredis") ? connectIoredis : connectNodeRedis)(settings);
-if (settings.select) await client.select(settings.select);
+if (settings.select) await (client.select ? client.select(settings.select) : client.sendCommand(["SELECT", String(settings.select)]));
 const locks = new Locks(client, { name: settings.name });
 const tasks = new Map();
 

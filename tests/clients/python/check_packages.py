@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from packages import git_urls, outages, programs, recovery, settings
+from packages import git_urls, outages, production, programs, recovery, settings
 from packages.behaviour import Behaviour
 from packages.driver import PYTHON_LIBRARIES, Driver
 from packages.election import PROGRAM_NAME, Election
@@ -68,10 +68,11 @@ class Scenarios:
             driver.expect_quiet_exit()
 
     def election(self):
-        topology = WithSentinel(self.cleanup)
-        node = self.start_node(topology.url(), PATIENT_NODE.format("a"))
-        drivers = [self.start_driver(library, node.port, name=PROGRAM_NAME) for library in self.options.libraries]
-        run_steps(Election(drivers, node, topology))
+        topology = production.Production(self.cleanup)
+        nodes = [self.start_node(topology.url(), PATIENT_NODE.format(name) + production.NODE_CONFIG, **production.ADMIN) for name in "ab"]
+        eventually("the nodes know each other", lambda: all(len(node.call("LOCK.NODES")) == len(nodes) for node in nodes))
+        client = {"other_port": nodes[1].port, "mode": "sentinel", "name": PROGRAM_NAME, **production.APP}
+        run_steps(Election([self.start_driver(library, nodes[0].port, **client) for library in self.options.libraries], nodes, topology))
 
     def capped_lease(self):
         topologies = [OneServer(self.cleanup) for _ in range(2)]
@@ -108,6 +109,7 @@ class Scenarios:
         drivers.append(self.start_driver("asyncio", nodes[0].port, mode="cluster"))
         settings.check_move_to_another_node(drivers, *nodes)
         settings.check_lock_and_guard(self.start_driver("redis", nodes[1].port, mode="pool"), nodes[1].client)
+        self.start_driver("redis", nodes[1].port, mode="pool", select=2).start("selected").expect_end("LockError", "selected database 2")
         settings.check_lock_and_guard(self.start_driver("go", nodes[1].port, mode="ring"), nodes[1].client)
         for library in ("ioredis", "redis", "redis4"):
             settings.check_selected_database(self.start_driver(library, nodes[1].port, select=2), nodes[1])

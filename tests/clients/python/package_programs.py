@@ -115,17 +115,47 @@ def guard_in_a_child_after_the_lease_that_it_has_inherited():
 
 @check
 def refuse_a_client_that_has_selected_another_database():
-    with redis.Redis(port=PORT, db=1, single_connection_client=True) as single:
-        Locks(single).acquire("selected").release()
-        single.select(2)
-        with raises(LockError):
-            Locks(single).acquire("selected")
+    def create_clients(library):
+        pool = library.BlockingConnectionPool(port=PORT, db=1)
+        return [library.Redis(port=PORT, db=1, single_connection_client=True), library.Redis(port=PORT, db=1), library.Redis.from_pool(pool)]
+
+    for moved in create_clients(redis):
+        with moved:
+            moved.select(2)
+            for _ in range(2):
+                with raises(LockError):
+                    Locks(moved).acquire("selected")
+            moved.select(1)
+            with Locks(moved).hold("selected") as lock:
+                moved.execute_command("select", 2)
+                with raises(LockError, "selected"):
+                    lock.guard("GET", "key")
+                with raises(LockError, "other"):
+                    lock.acquire("other")
+                with raises(LockError, "selected"):
+                    next(Locks(moved).observe("selected"))
+
+    def select_on_connect(connection):
+        connection.on_connect()
+        connection.send_command("SELECT", 2)
+        connection.read_response()
+
+    with redis.Redis(port=PORT, redis_connect_func=select_on_connect) as hooked:
+        assert not hooked.exists("selected")
+        with Locks(hooked).hold("selected"):
+            assert hooked.exists("selected") and not client.exists("selected")
 
     async def main():
-        async with redis.asyncio.Redis(port=PORT, single_connection_client=True) as single:
-            await single.select(2)
-            with raises(LockError):
-                await AsyncLocks(single).acquire("selected")
+        for moved in create_clients(redis.asyncio):
+            async with moved:
+                await moved.select(2)
+                with raises(LockError):
+                    await AsyncLocks(moved).acquire("selected")
+                await moved.select(1)
+                async with AsyncLocks(moved).hold("selected") as lock:
+                    await moved.select(2)
+                    with raises(LockError):
+                        await lock.guard("GET", "key")
 
     asyncio.run(main())
 

@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from ._database import Database
 from ._driver import Callback, Driver, Timer, logger
 from ._errors import DeadlockError, LockCancelledError, LockError, LockLostError, LockTimeoutError
 from ._hold import Hold
@@ -23,6 +24,7 @@ class Scope:
 
     def __init__(self, client: Any, to_stored: Callable[[Key], bytes], name: str) -> None:
         self.client = client
+        self.database = Database.of(client)
         self.name = name
         self.to_stored = to_stored
         self.is_closed = False

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import re
 import weakref
 from typing import Any
 
@@ -10,8 +9,7 @@ import redis
 import redis.asyncio
 
 from ._connection import SILENCE_LIMIT_S
-from ._errors import LockError
-from ._holders import to_text
+from ._database import Database
 
 _SENTINEL_TIMEOUT_S = 1
 _IGNORED_SETTINGS = ("retry", "maint", "orig_", "oss_cluster_maint", "parser_class", "health_check_interval", "cache")
@@ -51,9 +49,7 @@ def _to_address(reply: Any, pool: Any) -> tuple[str, int]:
 
 def connect(client: Any, turn: int) -> Any:
     is_cluster = isinstance(client, redis.RedisCluster)
-    if is_cluster:
-        client = client.get_redis_connection(_pick(client.get_primaries(), turn))
-    pool = client.connection_pool
+    pool = (client.get_redis_connection(_pick(client.get_primaries(), turn)) if is_cluster else client).connection_pool
     connection = _create_connection(pool, SILENCE_LIMIT_S)
     if sentinel := _create_sentinel_connection(pool, turn):
         try:
@@ -64,6 +60,11 @@ def connect(client: Any, turn: int) -> Any:
         connection.connect_to(address)
     else:
         connection.connect()
+    try:
+        Database.of(client).check_pool(client)
+    except BaseException:
+        connection.disconnect()
+        raise
     return connection
 
 
@@ -84,22 +85,11 @@ async def connect_async(client: Any, turn: int) -> Any:
             await connection.connect_to(address)
         else:
             await connection.connect()
+        await Database.of(client).check_pool_async(client)
     except BaseException:
         await connection.disconnect(nowait=True)
         raise
     return connection
-
-
-def has_own_connection(client: Any) -> bool:
-    """Only such a client keeps the database that `SELECT` has chosen. redis-py does not note that, so the server has to be asked."""
-    return getattr(client, "connection", None) is not None
-
-
-def check_database(client: Any, client_info: object) -> None:
-    """Refuses a client that has left its database, since its locks would be in another one than its keys and its rivals' locks."""
-    selected = re.search(r"\bdb=(\d+)", str(to_text(client_info)))
-    if selected and int(selected[1]) != int(client.connection_pool.connection_kwargs.get("db") or 0):
-        raise LockError(f"the client has selected database {selected[1]}, which redis-py forgets when it reconnects; create it with db={selected[1]}")
 
 
 def register(transport: Any, earlier_fork_count: int) -> bool:

@@ -45,6 +45,8 @@ class Listener(Protocol):
 class Observer(Protocol):
     def on_ready(self) -> None: ...
 
+    def on_replies(self) -> None: ...
+
     def on_close(self, connection: Connection) -> None: ...
 
 
@@ -134,6 +136,7 @@ class Connection:
             else:
                 self.close(ConnectionError(f"the server has said {reply!r}"))
         self._input = data[start:]
+        self._observer.on_replies()
 
     def close(self, cause: BaseException | None = None) -> None:
         if self.failure:

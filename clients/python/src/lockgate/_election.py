@@ -1,10 +1,11 @@
 """A candidate: it campaigns, works while it leads, and campaigns again after a loss."""
 
 import asyncio
+import contextlib
 import inspect
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 
 from ._driver import logger
 from ._errors import LockError, LockLostError
@@ -27,13 +28,10 @@ def lead[T](create_lock: Callable[[], Lock], work: Callable[[Lock], T]) -> T:
             time.sleep(_CAMPAIGN_PAUSE_S)
             continue
         try:
-            result = work(lock)
-            if not lock.lost:
-                return result
-        except Exception as error:
-            if not lock.lost:
-                raise
-            _log_late_failure(error)
+            with _excusing_after_loss(lock):
+                result = work(lock)
+                if not lock.lost:
+                    return result
         finally:
             lock._end(sys.exception())
 
@@ -50,13 +48,10 @@ async def lead_async[T](create_lock: Callable[[], AsyncLock], work: Callable[[As
             await asyncio.sleep(_CAMPAIGN_PAUSE_S)
             continue
         try:
-            result = await work(lock)
-            if not lock.lost:
-                return result
-        except Exception as error:
-            if not lock.lost:
-                raise
-            _log_late_failure(error)
+            with _excusing_after_loss(lock):
+                result = await work(lock)
+                if not lock.lost:
+                    return result
         finally:
             await lock._end_async(sys.exception())
 
@@ -68,6 +63,13 @@ def _excuse_refusal(error: LockError) -> None:
     logger.warning("the campaign for %r has failed, and starts again: %s", error.key, error)
 
 
-def _log_late_failure(error: Exception) -> None:
-    if not isinstance(error, LockLostError):
-        logger.warning("the work of a leader has failed after its leadership was lost", exc_info=error)
+@contextlib.contextmanager
+def _excusing_after_loss(lock: Lock | AsyncLock) -> Iterator[None]:
+    """An error of the work is often only the consequence of a loss, and then does not end the campaign."""
+    try:
+        yield
+    except Exception as error:
+        if not lock.lost:
+            raise
+        if not isinstance(error, LockLostError):
+            logger.warning("the work of a leader has failed after its leadership was lost", exc_info=error)

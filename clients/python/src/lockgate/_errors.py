@@ -1,6 +1,5 @@
 """The package's errors, and how those of the server and of redis-py become them."""
 
-
 import redis
 
 _TRANSIENT = {"UNAVAILABLE", "NOREPLICAS", "LOADING", "BUSY", "READONLY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN"}

@@ -336,13 +336,12 @@ class Hold:
         # An unanswered request may have got another fence.
         fence = () if self._has_unanswered_request else (b"FENCE", b"%d" % self.fence)
         was_held, own_connection, sent_count = self._lease.length_s > 0, self._home.connection, 0
-        link = self._regular if self.loss else self._home
         while True:
             try:
                 self._check_ephemeral(own_connection)
-                yield from link.connect()
+                yield from self._regular.connect()
                 sent_count += 1
-                reply = yield from link.call((b"LOCK.RELEASE", *self.name, *fence))
+                reply = yield from self._regular.call((b"LOCK.RELEASE", *self.name, *fence))
             except LockError as error:
                 self._check_ephemeral(own_connection)
                 if shows_data(error):

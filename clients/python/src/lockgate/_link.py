@@ -4,7 +4,7 @@ import math
 from collections.abc import Generator
 from typing import Any, NamedTuple
 
-from ._connection import Connection, Listener
+from ._connection import STALL_S, Connection, Listener
 from ._errors import LockError, UnavailableError, from_client, from_reply
 from ._resp import Command, ErrorReply, to_map
 from ._session import Session
@@ -38,6 +38,11 @@ class Link:
 
     def connect(self, is_renewal: bool = False) -> Steps[Connection]:
         """Raises a `LockError` if this attempt fails."""
+        patient_until = self.session.driver.now() + STALL_S
+        while self.session.is_busy() and self.session.driver.now() < patient_until:
+            self.session.queue[self._listener] = None
+            yield patient_until
+        self.session.queue.pop(self._listener, None)
         if self.connection:
             self.connection.detach(self._listener)
         preferred, is_urgent = (None, False) if is_renewal else (self.connection, not self._is_slow)

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import functools
-import inspect
 import threading
 from collections.abc import Callable, Iterator
 from types import TracebackType
@@ -11,7 +10,7 @@ from typing import Any, Self, Unpack
 
 import redis
 
-from . import _clients, _loop_driver, _nesting
+from . import _loop_driver, _nesting
 from ._acquisition import RELEASE_PATIENCE_S, Acquisition, Scope
 from ._block import AsyncBlock, Block
 from ._driver import Callback, Driver
@@ -106,12 +105,17 @@ class _BaseLock:
         request = Request(keys, options, parent.scope.to_stored)
         return lambda block: kind(parent.driver, parent.scope, request, block, parent)
 
+    def _check_database(self) -> None:
+        scope = self._acquisition.scope
+        scope.database.check(scope.client, self._acquisition.request.keys[0].given)
+
+    async def _check_database_async(self) -> None:
+        scope = self._acquisition.scope
+        await scope.database.check_async(scope.client, self._acquisition.request.keys[0].given)
+
     async def _acquire_async(self) -> None:
         acquisition = self._acquisition
-        if _clients.has_own_connection(client := acquisition.scope.client):
-            with contextlib.suppress(redis.RedisError):
-                info = client.execute_command("CLIENT", "INFO")
-                _clients.check_database(client, await info if inspect.isawaitable(info) else info)
+        await self._check_database_async()
         try:
             await _nesting.wait_until_linked()
             await _loop_driver.run(acquisition.driver, self._prepare_start())
@@ -173,6 +177,7 @@ class Lock(_BaseLock):
 
     def guard(self, name: str, *args: Argument) -> Any:
         """Runs a command, such as `guard("SET", key, value)`, only if the lock is still held. Otherwise it raises `LockLostError`."""
+        self._check_database()
         execute = self._acquisition.scope.client.execute_command
         try:
             with self._raising_on_loss(is_wrong_type_a_loss=False):
@@ -213,9 +218,7 @@ class Lock(_BaseLock):
         self._raise_loss(error)
 
     def _acquire(self) -> None:
-        if _clients.has_own_connection(client := self._acquisition.scope.client):
-            with contextlib.suppress(redis.RedisError):
-                _clients.check_database(client, client.execute_command("CLIENT", "INFO"))
+        self._check_database()
         try:
             self._thread_driver().run(self._prepare_start())
             self._raise_refusal()
@@ -244,6 +247,7 @@ class AsyncLock(_BaseLock):
 
     async def guard(self, name: str, *args: Argument) -> Any:
         """Runs a command, such as `guard("SET", key, value)`, only if the lock is still held. Otherwise it raises `LockLostError`."""
+        await self._check_database_async()
         execute = self._acquisition.scope.client.execute_command
         try:
             with self._raising_on_loss(is_wrong_type_a_loss=False):

@@ -67,6 +67,7 @@ class _Observation:
 
 
 def observe(scope: Scope, key: Key) -> Generator[Leader | None]:
+    scope.database.check(scope.client, key)
     observation = _Observation(scope, key)
     while not scope.is_closed:
         connection = None
@@ -88,6 +89,7 @@ def observe(scope: Scope, key: Key) -> Generator[Leader | None]:
 
 
 async def observe_async(scope: Scope, key: Key) -> AsyncGenerator[Leader | None]:
+    await scope.database.check_async(scope.client, key)
     observation = _Observation(scope, key)
     while not scope.is_closed:
         connection = None

@@ -4,7 +4,7 @@ import itertools
 import os
 from typing import Any, NamedTuple
 
-from ._connection import Connection
+from ._connection import Connection, Listener
 from ._driver import Driver, logger
 
 # The pause between attempts to connect, or to repeat a command that could not be served.
@@ -12,6 +12,8 @@ RETRY_S = 0.1
 _CONNECTIONS_MAX = 64
 # The commands for a master that hangs can occupy all of those.
 _URGENT_CONNECTIONS_MAX = 128
+# An ephemeral request waits behind no other, because its connection cannot be cut. With this many under way, further ones take turns.
+_EPHEMERAL_REQUESTS_MAX = 8
 # For this long after a stall, each command gets a connection on which no other is unanswered.
 _ISOLATION_S = 6
 # A session ends with its last connection, and the next one must not begin with the same node.
@@ -24,7 +26,7 @@ def identify(client: Any) -> int:
 
 
 class Session:
-    """All holds share one connection, which opens on demand. There are more only while replies are overdue."""
+    """All holds share one connection, which opens on demand. There are more only while replies are overdue, or for ephemeral holds."""
 
     def __init__(self, driver: Driver, client: Any, key: tuple[int, bool]) -> None:
         self.driver = driver
@@ -34,6 +36,8 @@ class Session:
         # Starting from the process ID spreads processes over the nodes.
         self._turns = itertools.count(os.getpid() + next(_session_numbers))
         self._connections: list[Connection] = []
+        # The holds that wait while it is busy, oldest first.
+        self.queue: dict[Listener, None] = {}
         self._isolates_until = 0.0
         self._last_failed: Connection | None = None
         self._is_interrupted = False
@@ -46,13 +50,17 @@ class Session:
         key = (identify(client), is_ephemeral)
         return driver.sessions.get(key) or driver.sessions.setdefault(key, cls(driver, client, key))
 
+    def is_busy(self) -> bool:
+        return self.is_ephemeral and len(self._connections) >= _EPHEMERAL_REQUESTS_MAX and all(map(Connection.count_load, self._connections))
+
     def choose_connection(self, preferred: Connection | None, is_urgent: bool) -> Connection:
         """It may not be ready yet, or have just failed. `preferred` is taken if it is as good as any."""
         now = self.driver.now()
         flowing = [connection for connection in self._connections if now < connection.stalls_at()]
         if len(flowing) < len(self._connections):
             self._isolates_until = now + _ISOLATION_S
-        suitable = [connection for connection in flowing if now >= self._isolates_until or not connection.count_load()]
+        is_isolated = self.is_ephemeral or now < self._isolates_until
+        suitable = [connection for connection in flowing if not (is_isolated and connection.count_load())]
         if suitable:
             return preferred if preferred and preferred in suitable else suitable[0]
         if len(self._connections) >= (_URGENT_CONNECTIONS_MAX if is_urgent else _CONNECTIONS_MAX):
@@ -88,6 +96,12 @@ class Session:
         if self._is_interrupted:
             logger.info("reconnected to Lockgate")
         self._is_interrupted = False
+
+    def on_replies(self) -> None:
+        while self.queue and not self.is_busy():
+            listener = next(iter(self.queue))
+            del self.queue[listener]
+            listener.wake()
 
     def on_close(self, connection: Connection) -> None:
         self._connections.remove(connection)

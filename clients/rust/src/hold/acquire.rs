@@ -99,19 +99,24 @@ impl<'a> Wait<'a> {
     /// Sends `LOCK.ACQUIRE`. Returns `None` if the wait was abandoned.
     async fn request(&mut self) -> Result<Option<Reply>, Error> {
         let (hold, deadline) = (self.hold, self.deadline);
-        let role = if hold.options.is_ephemeral { Role::Ephemeral } else { Role::Regular };
-        let connection = tokio::select! {
+        let connect = async {
+            match hold.options.is_ephemeral {
+                true => hold.session.connect_ephemeral().await,
+                false => Ok((hold.session.connect(Role::Regular).await?, None)),
+            }
+        };
+        let (connection, turn) = tokio::select! {
             biased;
             () = hold.abandoned() => return Ok(None),
-            connection = hold.session.connect(role) => connection?,
+            connected = connect => connected?,
         };
         self.link.forget_outcomes();
         if !hold.session.may_poll() && !hold.options.wait.is_zero() {
+            drop(turn);
             return self.request_blocking().await;
         }
         let command = || build_request(hold, deadline, WAIT_MAX, true);
-        // An ephemeral lock would also end with the connection of a copy.
-        if role == Role::Ephemeral {
+        if hold.options.is_ephemeral {
             return self.link.send(&connection, command()).await.map(Some);
         }
         let sent_before = self.link.sent_count;

@@ -20,7 +20,7 @@ class Contest:
 
     def __init__(self, driver: Driver) -> None:
         self.driver = driver
-        self.key = f"leader:{driver.library}"
+        self.key = f"lock:leader:{driver.library}"
         self.candidates: dict[str, Block] = {}
         driver.send("observe", id="observer", key=self.key)
 
@@ -44,9 +44,10 @@ class Contest:
 
 
 class Election:
-    def __init__(self, drivers: list[Driver], node: Node, topology: Topology) -> None:
+    def __init__(self, drivers: list[Driver], nodes: list[Node], topology: Topology) -> None:
         self.contests = [Contest(driver) for driver in drivers]
-        self.node = node
+        self.nodes = nodes
+        self.node = nodes[0]
         self.topology = topology
 
     def steps(self) -> list[Callable[[], None]]:
@@ -59,6 +60,9 @@ class Election:
             self.a_cancellation_or_close_ends_a_campaign,
         ]
 
+    def _count(self, statistic: str) -> int:
+        return sum(node.call("LOCK.STATS")[statistic] for node in self.nodes)
+
     def the_first_candidate_leads_and_the_second_counts_as_no_waiter(self) -> None:
         for contest in self.contests:
             expect_equal(f"the first leader of {contest.key}", [contest.take_leader("observer"), contest.ask_for_leader()], [NO_LEADER] * 2)
@@ -68,7 +72,7 @@ class Election:
             expect_equal(f"the start of {owner}", owner.split(":")[:3], [PROGRAM_NAME, socket.gethostname(), str(contest.driver.pid)])
             contest.campaign("bøb")
             self.node.await_waiters(contest.key, 1)
-        expect_equal("the waiters in the statistics", self.node.call("LOCK.STATS")["queue_depth"], 0)
+        expect_equal("the waiters in the statistics", self._count("queue_depth"), 0)
 
     def a_leader_that_loses_the_lock_campaigns_again(self) -> None:
         for contest in self.contests:
@@ -79,14 +83,14 @@ class Election:
 
     def a_leader_and_an_observer_outlast_a_failover_and_a_restart(self) -> None:
         self.topology.fail_over()
-        self.topology.masters[0].client.set("new-master", "1")
-        eventually("the node uses the new master", lambda: self.node.client.exists("new-master"))
+        for node in self.nodes:
+            eventually("the node grants on the new master", lambda node=node: node.call("LOCK.ACQUIRE", "lock:probe", "test"))
         self.node.terminate()
+        eventually("the other node renews the leaders' locks", lambda: self.nodes[1].call("LOCK.STATS")["bound_locks"] == len(self.contests))
         self.node.start()
-        eventually("the node renews the leaders' locks", lambda: self.node.call("LOCK.STATS")["bound_locks"] == len(self.contests))
         for contest in self.contests:
             self.node.await_waiters(contest.key, 1)
-            contest.candidates["bøb"].guard("SET", "state", "written")
+            contest.candidates["bøb"].guard("SET", "lock:state", "written")
             contest.candidates["ann"].expect_no_grant()
 
     def the_next_candidate_leads_when_the_leader_resigns(self) -> None:
@@ -97,17 +101,17 @@ class Election:
             expect_equal(f"the last leader of {contest.key}", contest.take_leader("observer"), NO_LEADER)
 
     def a_campaign_outlasts_a_freeze_and_ends_with_an_error_that_lasts(self) -> None:
-        self.node.call("LOCK.FREEZE", "leader:*", "a reason")
-        self.node.call("LOCK.CONFIG", "SET", "max_wait", "50ms")
-        requests = self.node.call("LOCK.STATS")["total_requests"]
-        waiters = [contest.driver.start("leader:ordinary", wait=0.5) for contest in self.contests]
+        self.node.call("LOCK.FREEZE", "lock:leader:*", "a reason")
+        self.node.call("LOCK.CONFIG", "SETALL", "max_wait", "50ms")
+        requests = self._count("total_requests")
+        waiters = [contest.driver.start("lock:leader:ordinary", wait=0.5) for contest in self.contests]
         for contest in self.contests:
             contest.campaign("cat")
         for waiter in waiters:
             waiter.expect_end("LockError", "FROZEN a reason")
-        expect_equal("a frozen wait was repeated", self.node.call("LOCK.STATS")["total_requests"] > requests + len(waiters), True)
-        self.node.call("LOCK.CONFIG", "SET", "max_wait", "10m")
-        self.node.call("LOCK.THAW", "leader:*")
+        expect_equal("a frozen wait was repeated", self._count("total_requests") > requests + len(waiters), True)
+        self.node.call("LOCK.CONFIG", "SETALL", "max_wait", "10m")
+        self.node.call("LOCK.THAW", "lock:leader:*")
         for contest in self.contests:
             contest.expect_new_leader("cat")
             contest.driver.lead("lockgate:own", "cat").expect_end("LockError", "lockgate:")

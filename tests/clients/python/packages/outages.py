@@ -1,6 +1,7 @@
 """A node or the upstream hangs or is away, or a holder dies."""
 
 import contextlib
+import itertools
 import time
 
 from application.expect import expect_equal
@@ -81,11 +82,12 @@ def check_free_lock_beside_hung_master(drivers, node, topology):
         for driver in drivers:
             driver.hold(topology.key_on_each_master("connect")[1]).end()
             with driver.frozen():
-                for number in range(HUNG_REQUESTS):
-                    driver.start(topology.key_on_each_master(f"{driver.library}:hung:{number}")[0], wait=600)
-                free = driver.start(topology.key_on_each_master("free")[1], wait=0)
-            free.await_grant().end()
-            node.await_free(free.key)
+                for number, flag in itertools.product(range(HUNG_REQUESTS), (False, True)):
+                    driver.start(topology.key_on_each_master(f"{driver.library}:hung:{number}:{flag}")[0], wait=600, ephemeral=flag)
+                blocks = [driver.start(topology.key_on_each_master(f"free:{flag}")[1], wait=0, ephemeral=flag) for flag in (False, True)]
+            for free in blocks:
+                free.await_grant().end()
+                node.await_free(free.key)
             driver.kill()
 
 
