@@ -179,6 +179,32 @@ fn a_scan_finds_a_key_that_moves_to_a_master_it_has_passed() {
 }
 
 #[test]
+fn a_command_does_not_overtake_one_whose_keys_have_partly_moved() {
+    let (cluster, _lockgate, mut ann) = start("links.hold = '60s'");
+    let earlier: [&[&str]; 3] = [
+        &["MULTI", "SET #a 1", "SET #b 1", "EXEC"],
+        &["MSET #a 1 #b 1"],
+        &["EVAL return(redis.call('SET',KEYS[1],1)) 2 #a #b"],
+    ];
+    let later: [&[&str]; 2] = [&["INCR #a"], &["MULTI", "INCR #a", "EXEC"]];
+    for (number, (earlier, later)) in earlier.iter().flat_map(|one| later.map(|other| (one, other))).enumerate() {
+        let tag = format!("{{{}}}", cluster.key_on(0, &format!("k{number}-")));
+        assert_eq!(ann.run(&format!("MSET {tag}a 10 {tag}b 10")), OK());
+        let migration = cluster.begin_migration(&tag, 1);
+        migration.migrate_key(format!("{tag}b").as_bytes());
+        let postponed = || cluster.sum_info_field("errorstat_TRYAGAIN:count=");
+        let (before, lines) = (postponed(), [*earlier, later].concat());
+        let lines = Vec::from_iter(lines.iter().map(|line| line.replace('#', &tag)));
+        ann.send(&Vec::from_iter(lines.iter().flat_map(|line| command(&Vec::from_iter(line.split(' '))))));
+        eventually("the first is postponed", || (postponed() > before).then_some(()));
+        migration.migrate_keys();
+        migration.finish();
+        let replies = Vec::from_iter(lines.iter().map(|_| ann.reply()));
+        assert_eq!(ann.run(&format!("GET {tag}a")).text(), "2", "{lines:?}: {replies:?}");
+    }
+}
+
+#[test]
 fn a_command_does_not_overtake_one_that_is_about_to_be_redirected() {
     let (cluster, lockgate, mut ann) = start("links.reply_timeout = '60s'");
     let key = cluster.key_on(0, "k");

@@ -39,11 +39,12 @@ impl ClusterStream {
         let mut at = 0;
         while at < requests.len() {
             let (rest, command_seq) = (&requests[at..], state.queue.next_seq());
+            let mut has_one_key = false;
             let (length, slot, reply_state) = match peek_command(rest) {
                 Some((name, key, length))
                     if keyed_name == Some(name) || known.table.find(name).is_some_and(is_first_arg_only_key) =>
                 {
-                    keyed_name = Some(name);
+                    (keyed_name, has_one_key) = (Some(name), true);
                     (length, Some(Slot::for_key(key)), ReplyState::Pending)
                 }
                 _ => {
@@ -60,7 +61,7 @@ impl ClusterStream {
             };
             state.queue.push(PendingCommand { request_range: at..at + length, slot, reply_state });
             at += length;
-            if state.retries.is_sending_paused() {
+            if !state.try_take_turn(&known.acl_catalog, command_seq, has_one_key) {
                 continue;
             }
             let part_id = SubrequestId { command_seq, index: 0 };

@@ -7,6 +7,7 @@ mod dispatch;
 mod gating;
 mod link;
 mod node_pipeline;
+mod overtaking;
 mod pushes;
 mod queue;
 mod retry;
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 use self::node_pipeline::{DedicatedLinkSetup, NodePipeline};
+use self::overtaking::KeysInFlight;
 use self::pushes::InvalidationsToResend;
 pub(super) use self::queue::Framing;
 use self::queue::{ReplyQueue, ReplyState, SubrequestId};
@@ -35,6 +37,7 @@ use super::nodes::Cluster;
 use crate::connect::LinkKey;
 use crate::link::{ReplyLoss, RetryPolicy};
 use crate::links::pools::Lane;
+use lockgate_acl::Catalog;
 use lockgate_config::url::Address;
 
 /// Routes one connection's commands to the cluster nodes, and returns the replies in order.
@@ -67,6 +70,7 @@ struct StreamState {
     pipelines: Vec<NodePipeline>,
     routes: RouteCache,
     retries: RetrySchedule,
+    keys_in_flight: KeysInFlight,
     invalidations: InvalidationsToResend,
     /// A self-reference while replies are pending, so that a redirected command still runs after its client has disconnected.
     self_reference: Option<Rc<ClusterStream>>,
@@ -74,6 +78,17 @@ struct StreamState {
     has_watchdog_task: bool,
     /// A flush to the client is scheduled on the worker's flush timer.
     is_flush_deferred: bool,
+}
+
+impl StreamState {
+    /// Whether the command `seq` may be sent now. If not, it is paused, with all behind it.
+    #[inline]
+    fn try_take_turn(&mut self, catalog: &Catalog, seq: u64, has_one_key: bool) -> bool {
+        if !self.retries.is_sending_paused() && self.keys_in_flight.must_wait(&self.queue, catalog, seq, has_one_key) {
+            self.retries.pause_sending_from(seq);
+        }
+        !self.retries.is_sending_paused()
+    }
 }
 
 impl ClusterStream {

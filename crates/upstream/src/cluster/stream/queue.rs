@@ -301,8 +301,8 @@ impl ReplyQueue {
     }
 
     /// How many node requests must be sent for `command`: one, several if it is split, or none if Lockgate answers it.
-    pub(super) fn subrequest_count(&mut self, command: u64) -> usize {
-        match self.reply_state(command) {
+    pub(super) fn subrequest_count(&self, command: u64) -> usize {
+        match self.entries.get(self.index_of(command)).map(|entry| &entry.reply_state) {
             Some(ReplyState::Pending) => 1,
             Some(ReplyState::Parts(split)) => split.parts.len(),
             _ => 0,

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::node_pipeline::NodePipeline;
+use super::overtaking::KeysInFlight;
 use super::queue::{Destination, ReplyQueue, SubrequestId};
 use super::retry_schedule::{RetryMode, RetrySchedule};
 use super::{ClusterStream, StreamState};
@@ -159,7 +160,13 @@ impl ClusterStream {
         }
         self.update_routes(state);
         let held_from = std::mem::take(&mut state.retries).paused_from_seq.unwrap_or(u64::MAX);
+        state.keys_in_flight = KeysInFlight::default();
+        let known = self.cluster.upstream_info();
         for command in held_from..state.queue.next_seq() {
+            if !state.try_take_turn(&known.acl_catalog, command, false) {
+                state.retries.has_retry_task = true;
+                return true;
+            }
             self.send_command(state, command);
             if state.retries.is_sending_paused() {
                 (state.retries.paused_from_seq, state.retries.has_retry_task) = (Some(command + 1), true);

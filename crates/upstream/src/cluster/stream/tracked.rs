@@ -41,7 +41,7 @@ impl ClusterStream {
                 slot,
                 reply_state: ReplyState::Pending,
             });
-            if !state.retries.is_sending_paused() {
+            if state.try_take_turn(&self.cluster.upstream_info().acl_catalog, command_seq, false) {
                 self.send_command(state, command_seq);
             }
         });
