@@ -364,7 +364,10 @@ impl GrantorState {
         }
         self.unreconciled.retain(|unreconciled| !unreconciled.slots.is_empty());
         self.registrations.values_mut().for_each(|known| known.slots.subtract(&plan.unknown_slots));
-        if !self.is_unreconciled(&master.slots) && !master.may_have_lost_keys {
+        // Under `failover.strict`, only a confirmed master shows who has granted in a slot. A new master gets its first slot before it is
+        // confirmed, and until then this node knows the slot's grantors from the former one.
+        let knows_grantors = master.is_confirmed || !self.is_strict;
+        if knows_grantors && !self.is_unreconciled(&master.slots) && !master.may_have_lost_keys {
             let others = self.registrations.iter_mut().filter(|(other, _)| **other != id);
             others.for_each(|(_, other)| other.slots.subtract(&master.slots));
         }
