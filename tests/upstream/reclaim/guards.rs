@@ -62,6 +62,14 @@ fn ask_until_decided(client: &mut Client, key: &str) -> Result<i64, String> {
     poll_until(FAILOVER_TIMEOUT, ask).expect("the call is granted or guarded")
 }
 
+/// No node knows such a lock until its owner extends it.
+fn import_lock(deployment: &Deployment, name: &str) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!(r#"{{"key": "{}", "owner": "ann", "ttl_ms": 600000}}"#, key(name))).unwrap();
+    let url = deployment.upstream.url();
+    assert!(run_lockgate(&["locks", "import", file.path().to_str().unwrap(), "--upstream", &url]).0);
+}
+
 fn assert_guard_after_double_failure(topology: UpstreamKind, failure: Failure) {
     let mut deployment = start(topology, GRACE);
     deployment.upstream.stop_replication();
@@ -71,6 +79,8 @@ fn assert_guard_after_double_failure(topology: UpstreamKind, failure: Failure) {
     deployment.client(0).release("released", "ann");
     assert_eq!(deployment.client(0).run(&format!("SET {} token NX", key("endless"))).text(), "OK");
     deployment.client(0).run(&format!("LOCK.TRANSFER {} token ann", key("endless"))).int();
+    import_lock(&deployment, "imported");
+    assert_eq!(deployment.client(0).run(&format!("LOCK.EXTEND {} ann 600000", key("imported"))), Reply::Int(1));
     let fence = acquire_for(&deployment, 0, "lost", 60_000);
     deployment.nodes[0].kill();
     deployment.upstream.fail(failure);
@@ -86,7 +96,9 @@ fn assert_guard_after_double_failure(topology: UpstreamKind, failure: Failure) {
     assert!(!is_ok && status.contains("lockgate locks end-guard"), "{status}");
     assert_eq!(survivor.run("SET {b}data 1").text(), "OK");
     assert_eq!(survivor.get("released"), Reply::Nil);
-    assert_eq!(survivor.run(&format!("LOCK.EXTEND {} ann 60000", key("copied"))), Reply::Int(1));
+    for name in ["copied", "imported"] {
+        assert_eq!(survivor.run(&format!("LOCK.EXTEND {} ann 60000", key(name))), Reply::Int(1), "{name}");
+    }
     assert_eq!(survivor.run(&format!("PTTL {}", key("endless"))), Reply::Int(-1));
 
     let mut waiter = deployment.enqueue(1, "copied", "cem", &format!("LOCK.ACQUIRE {} cem WAIT 60000", key("copied")));
@@ -274,6 +286,48 @@ fn a_resharding_leaves_no_roster_behind() {
         (0..2).for_each(|node| _ = deployment.await_grants(node));
     }
     eventually("each master has its roster and its register", || (count_rosters() <= 6).then_some(()));
+}
+
+/// A resharding begins with a master's lowest slots, which have its roster. The locks are in other slots.
+#[test]
+fn the_locks_of_a_node_that_is_killed_during_a_resharding_survive_an_empty_restart() {
+    let mut deployment = start(UpstreamKind::Cluster, "");
+    let cluster = deployment.upstream.cluster();
+    let locks: Vec<(String, &str)> = (0..)
+        .map(|number| (format!("job:{number}"), if number % 2 == 0 { "60000" } else { "600000" }))
+        .filter(|(key, _)| (1000..5000).contains(&Slot::for_key(key.as_bytes()).number()))
+        .take(124)
+        .collect();
+    let (mut owner, granted_at) = (deployment.client(0), Instant::now());
+    locks.iter().for_each(|(key, ttl)| _ = owner.call(&["LOCK.ACQUIRE", key, "ann", "TTL", ttl]).int());
+    acquire_for(&deployment, 0, "held", 600_000);
+    let mut resharding = std::process::Command::new("redis-cli")
+        .args(["--cluster", "reshard", &cluster.servers[0].addr().to_string(), "--cluster-yes"])
+        .args(["--cluster-from", &cluster.id(0), "--cluster-to", &cluster.id(1), "--cluster-slots", "200"])
+        .stdout(std::process::Stdio::null())
+        .spawn()
+        .unwrap();
+    let mut source = cluster.servers[0].side_wire();
+    eventually("the first slot has moved", || {
+        source.run(&format!("EXISTS {KEY_IN_FIRST_SLOT}")).is_error("MOVED").then_some(())
+    });
+    deployment.nodes[0].kill();
+    assert!(resharding.wait().unwrap().success());
+    let mut rival = deployment.client(1);
+    eventually("the node is missed", || (rival.run("LOCK.NODES").items().len() == 1).then_some(()));
+    source.run("CLUSTER SAVECONFIG");
+    deployment.upstream.fail(Failure::EmptyRestart);
+
+    // The short leases may be under a guard, and the long ones are restored.
+    let _ = ask_until_decided(&mut rival, &key("free"));
+    for (key, ttl) in &locks {
+        let is_granted = matches!(rival.try_call(&["LOCK.ACQUIRE", key, "rival"]), Ok(Reply::Int(_)));
+        let has_expired = granted_at.elapsed() >= Duration::from_millis(ttl.parse().unwrap());
+        assert!(!is_granted || has_expired, "'{key}' is granted twice");
+    }
+    for (key, ttl) in locks.iter().filter(|(_, ttl)| *ttl == "600000") {
+        assert_eq!(rival.call(&["LOCK.EXTEND", key, "ann", ttl]), Reply::Int(1), "{key}");
+    }
 }
 
 #[test]
