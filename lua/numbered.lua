@@ -2,25 +2,27 @@
 -- KEYS: those of the script, then the counter. While the slot is moving there may be only the lock.
 -- ARGV: those of the script, then the terms of lib/number.lua
 -- Returns: an error as it is, or {number, the script's reply}. The number is 0 if nothing has changed, and 1 if none could be taken, or if the
---   node has to look at the cluster first (lib/epoch.lua).
+--   node has to look at the cluster first (lib/epoch.lua). A reply that is a new fence is its own number, and is returned as it is.
 local UNCHANGED, NO_NUMBER = 0, 1
 local FENCE_MIN, AHEAD_MAX_US = 1e15, 2 ^ 52
 
-local terms = table.remove(ARGV)
+local keys, args = KEYS, ARGV
+local terms, counter = args[#args], keys[2] and keys[#keys]
+args[#args] = nil -- luacheck: ignore 122
+if counter then keys[#keys] = nil end -- luacheck: ignore 122
 -- A script that issues a fence has to check the counter before it raises it.
-ARGV.terms = terms -- luacheck: ignore 122
-local counter = KEYS[2] and table.remove(KEYS)
+args.terms = terms -- luacheck: ignore 122
 local reply = require('script')
 
-if ARGV.unverified then
+if args.unverified then
   -- The counter stays low, so that every call in this slot finds out the same.
-  local before = ARGV.unverified.last
+  local before = args.unverified.last
   if before then redis.pcall('SET', counter, before) else redis.pcall('DEL', counter) end
   return type(reply) == 'table' and reply.err and reply or {NO_NUMBER, reply}
 end
 
-local is_unchanged
-if type(reply) == 'table' then
+local reply_type, is_unchanged = type(reply), nil
+if reply_type == 'table' then
   if reply.err then return reply end
   -- A script whose reply has one element for each key says itself whether it has a number, or needs one.
   if reply.number then return {reply.number, reply} end
@@ -30,9 +32,8 @@ if type(reply) == 'table' then
   end
   if not needs_number and status == 'held' then return {UNCHANGED, reply} end
   is_unchanged = not needs_number
-elseif type(reply) == 'number' then
-  -- A new fence is a number already.
-  if reply > FENCE_MIN then return {reply, reply} end
+elseif reply_type == 'number' then
+  if reply > FENCE_MIN then return reply end
   is_unchanged = reply <= 0
 end
 
@@ -47,9 +48,9 @@ elseif counter then
   if is_unchanged and type(last) == 'string' and #last == 16 and last >= terms:sub(1, 16) then return {UNCHANGED, reply} end
 end
 -- On a master that has lost its data, a holder must not hear that its lock is gone.
-local changed = require('lib.epoch').check(last, ARGV)
+local changed = require('lib.epoch').check(last, args)
 if changed then return changed end
-if ARGV.unverified and not (is_unchanged and redis.pcall('EXISTS', KEYS[1]) == 1) then return {NO_NUMBER, reply} end
+if args.unverified and not (is_unchanged and redis.pcall('EXISTS', keys[1]) == 1) then return {NO_NUMBER, reply} end
 if is_unchanged then return {UNCHANGED, reply} end
 if not counter then return {NO_NUMBER, reply} end
 -- The script may have written, so this must not fail.

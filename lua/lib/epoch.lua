@@ -9,6 +9,12 @@ local function ask(...)
   return type(reply) == 'string' and reply or ''
 end
 
+-- Matches `pattern` behind `name`. A plain search for the name costs a tenth of a search with a pattern.
+local function match_field(text, name, pattern)
+  local _, name_end = text:find(name, 1, true)
+  return name_end and text:match(pattern, name_end + 1)
+end
+
 -- `last` is the counter's value before this script, or false. `call` is ARGV, in which numbered.lua leaves its `terms`.
 -- They end with `=` and the last digits of the replication IDs of the promoted masters that the node has recovered, and in a cluster with
 -- the config epochs that the node has seen, each between semicolons.
@@ -20,9 +26,9 @@ local function check(last, call)
   if not promotions then return nil end
   local info = ask('INFO', 'replication')
   -- Only a promoted master has a second replication ID.
-  local id = info:find('master_replid2:0*[1-9a-f]') and info:match('master_replid:(%x+)')
+  local id = match_field(info, 'master_replid2:', '^0*[1-9a-f]') and match_field(info, 'master_replid:', '^%x+')
   if id and not promotions:find(id:sub(-ID_DIGITS), 1, true) then return EPOCH_CHANGED end
-  local config_epoch = config_epochs ~= '' and ask('CLUSTER', 'INFO'):match('cluster_my_epoch:(%d+)')
+  local config_epoch = config_epochs ~= '' and match_field(ask('CLUSTER', 'INFO'), 'cluster_my_epoch:', '^%d+')
   call.unverified = config_epoch and not config_epochs:find(';' .. config_epoch .. ';', 1, true) and {last = last}
   call.is_checked = true
   return nil

@@ -20,32 +20,34 @@ const LUA_FILES: &[(&str, &str)] = files! {
     "lib/snapshot.lua" "lib/turns.lua" "lib/value.lua"
 };
 
-/// The name under which a wrapper requires the script that it wraps.
-const WRAPPED_MODULE: &str = "script";
+/// The expression with which a wrapper runs the script that it wraps.
+const WRAPPED_CALL: &str = "require('script')";
 
 /// Returns the script in `file` as it is sent to the upstream.
 pub fn assemble_script(file: &str) -> String {
-    link(file, module_file, read_lua_file)
+    link(&read_lua_file(file), read_lua_file)
 }
 
-/// Returns the script in `wrapper`, for which `require('script')` runs the one in `file`.
+/// Returns the script in `wrapper`, for which `require('script')` runs the one in `file`. That is put in place of the
+/// expression, because the first `require` of a call costs Redis as much as a command.
 pub fn assemble_wrapped_script(wrapper: &str, file: &str) -> String {
-    link(wrapper, |module| if module == WRAPPED_MODULE { file.to_owned() } else { module_file(module) }, read_lua_file)
+    let call = format!("(function()\n{}end)()", read_lua_file(file));
+    link(&read_lua_file(wrapper).replace(WRAPPED_CALL, &call), read_lua_file)
 }
 
 fn module_file(module: &str) -> String {
     format!("{}.lua", module.replace('.', "/"))
 }
 
-fn link(file: &str, file_of_module: impl Fn(&str) -> String, read: impl Fn(&str) -> String) -> String {
-    let script = strip_comment_lines(&read(file));
+fn link(source: &str, read: impl Fn(&str) -> String) -> String {
+    let script = strip_comment_lines(source);
     let mut names = required_modules(&script);
     if names.is_empty() {
         return script;
     }
     let mut modules = Vec::new();
     while let Some(name) = names.get(modules.len()).cloned() {
-        let source = strip_comment_lines(&read(&file_of_module(&name)));
+        let source = strip_comment_lines(&read(&module_file(&name)));
         for required in required_modules(&source) {
             if !names.contains(&required) {
                 names.push(required);
@@ -107,15 +109,15 @@ mod tests {
 
     fn link_files(files: &[(&str, &str)]) -> String {
         let read = |file: &str| files.iter().find(|(name, _)| *name == file).unwrap().1.to_owned();
-        link(files[0].0, module_file, read)
+        link(files[0].1, read)
     }
 
     #[test]
     fn every_require_names_a_listed_file_in_the_form_that_the_loader_finds() {
         for (file, source) in LUA_FILES {
-            let code = strip_comment_lines(source);
+            let code = strip_comment_lines(source).replace(WRAPPED_CALL, "");
             assert_eq!(code.matches("require").count(), code.matches("require('").count(), "{file}");
-            for module in required_modules(&code).iter().filter(|module| *module != WRAPPED_MODULE) {
+            for module in &required_modules(&code) {
                 assert!(LUA_FILES.iter().any(|(name, _)| *name == module_file(module)), "{file} requires {module}");
             }
         }

@@ -90,7 +90,11 @@ impl Script {
 
 /// Splits the raw reply of a [numbered](Script::numbered) script into its number, which is 0 for an error, and the script's own reply.
 pub(crate) fn split_numbered_reply(raw: &[u8]) -> (u64, &[u8]) {
-    let elements = raw.strip_prefix(b"*2\r\n").unwrap_or_default();
+    let elements = match raw {
+        [b'*', b'2', b'\r', b'\n', elements @ ..] => elements,
+        [b':', ..] => return (parse_length_line(raw).map_or(0, |(fence, _)| fence), raw),
+        _ => return (0, raw),
+    };
     parse_length_line(elements).map_or((0, raw), |(number, len)| (number, &elements[len..]))
 }
 
