@@ -10,6 +10,7 @@ pub use pending::{CallOutcome, PendingCall};
 pub use request::{LockAnswer, Request};
 
 use std::ops::ControlFlow;
+use std::pin::pin;
 use std::sync::Arc;
 use std::vec;
 
@@ -245,7 +246,8 @@ async fn run_script<C: Caller>(
     calls: &[BatchScriptCall<'_>],
     context: ScriptContext,
 ) -> Result<Vec<Result<ScriptReply, StoreError>>, StoreError> {
-    let replies = catch_panic(store.run_batch(caller, calls, context)).await;
+    // Pinned here, the large future is not copied into that of `catch_panic`.
+    let replies = catch_panic(pin!(store.run_batch(caller, calls, context))).await;
     replies.unwrap_or_else(|Panicked| Err(CallError::Lost("internal error in Lockgate".into()).into()))
 }
 

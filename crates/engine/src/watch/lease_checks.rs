@@ -104,9 +104,12 @@ impl LeaseChecks {
     }
 
     pub fn send(link: &mut NodeWatchLink, checks: Vec<DueCheck>) {
-        let names: Vec<Arc<[u8]>> = checks.iter().map(|check| check.key.lock().name.clone()).collect();
-        let mut command: Vec<&[u8]> = vec![if names.len() == 1 { b"GET" } else { b"MGET" }];
-        command.extend(names.iter().map(|name| &**name));
+        if let [DueCheck { key, .. }] = &checks[..] {
+            let key = key.clone();
+            return link.send(&[b"GET", key.lock_name()], WatchReply::LeaseCheck(checks));
+        }
+        let keys: Vec<LockKey> = checks.iter().map(|check| check.key.clone()).collect();
+        let command: Vec<&[u8]> = [&b"MGET"[..]].into_iter().chain(keys.iter().map(LockKey::lock_name)).collect();
         link.send(&command, WatchReply::LeaseCheck(checks));
     }
 

@@ -23,6 +23,8 @@ use lockgate_upstream::link::scripts::PipelinePosition;
 
 /// Initial capacity of a batch, in lock calls. It fits a typical pipeline without reallocation.
 const INITIAL_BATCH_CAPACITY: usize = 16;
+/// Room for a fence.
+const USUAL_REPLY_BYTES: usize = 32;
 
 /// A batch that has its place on a link, and is not sent yet.
 pub struct UnsentBatch {
@@ -186,7 +188,7 @@ fn finish_session_calls(
     if let Some(client_link) = client_link {
         context.client_link = client_link;
     }
-    let mut scratch = Vec::new();
+    let mut scratch = Vec::with_capacity(USUAL_REPLY_BYTES);
     // If the client has disconnected when the grant of a call with `WAIT` arrives, the lock goes to the next waiter.
     let has_left = LazyCell::new(|| pipelined.as_ref().is_none_or(|calls| calls.output.peer_has_closed()));
     for target in targets {

@@ -242,12 +242,13 @@ impl ClusterConnection {
         if is_kill { Err(CommandError::Closed) } else { Ok(()) }
     }
 
+    /// This future is created for each command, so the large ones of rare commands are boxed.
     async fn dispatch(&mut self, command: Vec<u8>) -> CommandResult {
         if self.try_queue_locally(&command).await? {
             return Ok(());
         }
         if self.transaction.as_ref().is_some_and(|transaction| transaction.is_open) {
-            return self.run_transaction_commands(command).await;
+            return Box::pin(self.run_transaction_commands(command)).await;
         }
         let upstream_info = self.cluster.upstream_info();
         let argv: Vec<&[u8]> = args(&command).collect();
@@ -274,17 +275,17 @@ impl ClusterConnection {
                 self.reply(&pong).await
             }
             ("multi" | "watch" | "unwatch" | "exec" | "discard", _) if has_valid_arity => {
-                self.run_transaction_commands(command).await
+                Box::pin(self.run_transaction_commands(command)).await
             }
             ("quit", _) => self.reply(b"+OK\r\n").await.and(Err(CommandError::Closed)),
             ("reset", _) if has_valid_arity => self.reset().await,
-            ("auth" | "hello" | "select", _) => self.change_connection_settings(&command).await,
-            ("client", _) => self.handle_client_command(&command).await,
-            ("wait" | "waitaof", _) if has_valid_arity => self.wait_for_replicas(&command).await,
+            ("auth" | "hello" | "select", _) => Box::pin(self.change_connection_settings(&command)).await,
+            ("client", _) => Box::pin(self.handle_client_command(&command)).await,
+            ("wait" | "waitaof", _) if has_valid_arity => Box::pin(self.wait_for_replicas(&command)).await,
             (_, ConnectionEffect::Subscribe(_) | ConnectionEffect::Monitor) if has_valid_arity => {
-                self.change_subscriptions(effect, &argv[1..]).await
+                Box::pin(self.change_subscriptions(effect, &argv[1..])).await
             }
-            (_, ConnectionEffect::Unsubscribe(_)) => self.change_subscriptions(effect, &argv[1..]).await,
+            (_, ConnectionEffect::Unsubscribe(_)) => Box::pin(self.change_subscriptions(effect, &argv[1..])).await,
             (_, ConnectionEffect::Replication) => self.reply(&error_reply(SCRIPT_DEBUG_ERROR)).await,
             ("cluster", _) if matches!(handling, Handling::Dedicated(_)) => {
                 self.reply(&error_reply(CLUSTER_ADMIN_ERROR)).await
