@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use lockgate_core::domain::{CallId, LockKey};
 use lockgate_core::locks::wait::fingerprint;
 use lockgate_upstream::capabilities::{Capabilities, Capability};
-use lockgate_upstream::cluster::slot::Slot;
+use lockgate_upstream::cluster::slot::{Slot, hash_tag_of};
 
 /// Keys under this prefix are reserved and cannot be locks.
 pub(crate) const RESERVED_KEY_PREFIX: &[u8] = b"lockgate:";
@@ -83,11 +83,6 @@ pub enum KeyLayout {
 /// Follows [`QUEUE_KEY_PREFIX`] where the lock's own hash tag places the queue.
 const OWN_TAG_MARK: &[u8] = b"=";
 
-fn has_hash_tag(name: &[u8]) -> bool {
-    let after_brace = memchr::memchr(b'{', name).map(|open| &name[open + 1..]);
-    after_brace.and_then(|rest| memchr::memchr(b'}', rest)).is_some_and(|tag_len| tag_len > 0)
-}
-
 impl KeyLayout {
     /// This layout, or the one that a sharded endpoint needs instead.
     #[inline]
@@ -145,7 +140,7 @@ impl KeyLayout {
     fn key_beside(self, prefix: &[u8], key: &LockKey) -> Vec<u8> {
         match self {
             KeyLayout::PerDatabase => [prefix, &*key.name].concat(),
-            KeyLayout::Sharded if has_hash_tag(&key.name) => [prefix, OWN_TAG_MARK, &key.name].concat(),
+            KeyLayout::Sharded if hash_tag_of(&key.name).is_some() => [prefix, OWN_TAG_MARK, &key.name].concat(),
             KeyLayout::BySlot | KeyLayout::Sharded => {
                 let tag = Slot::for_key(&key.name).hash_tag();
                 [prefix, b"{", tag.as_bytes(), b"}:", &key.name].concat()

@@ -2,7 +2,12 @@
 
 use std::sync::LazyLock;
 
+use crc::{CRC_16_XMODEM, Crc, Table};
+
 pub(crate) const SLOT_COUNT: usize = lockgate_core::reclaim::SLOT_COUNT as usize;
+
+/// Takes 16 bytes in one step, because a lock call needs its slot a dozen times.
+static KEY_HASH: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(u16);
@@ -10,7 +15,7 @@ pub struct Slot(u16);
 impl Slot {
     /// The slot of `key`, or of its hash tag if it has one.
     pub fn for_key(key: &[u8]) -> Slot {
-        Slot(redis_protocol::redis_keyslot(key))
+        Slot(KEY_HASH.checksum(hash_tag_of(key).unwrap_or(key)) % lockgate_core::reclaim::SLOT_COUNT)
     }
 
     pub fn from_number(number: u16) -> Option<Slot> {
@@ -34,6 +39,13 @@ impl Slot {
     pub fn hash_tag(self) -> &'static str {
         &HASH_TAG_BY_SLOT[self.index()]
     }
+}
+
+/// The part of `key` between its first `{` and the next `}`, unless that is empty.
+#[inline]
+pub fn hash_tag_of(key: &[u8]) -> Option<&[u8]> {
+    let rest = &key[memchr::memchr(b'{', key)? + 1..];
+    Some(&rest[..memchr::memchr(b'}', rest)?]).filter(|tag| !tag.is_empty())
 }
 
 static HASH_TAG_BY_SLOT: LazyLock<Vec<Box<str>>> = LazyLock::new(|| {
@@ -76,6 +88,15 @@ mod tests {
             ("bar", 5061),
         ] {
             assert_eq!(Slot::for_key(key.as_bytes()).0, slot, "{key}");
+        }
+    }
+
+    #[test]
+    fn slots_match_those_of_another_implementation() {
+        let mut random = fastrand::Rng::with_seed(1);
+        for len in (0..70).cycle().take(7000) {
+            let key: Vec<u8> = (0..len).map(|_| [b'{', b'}', random.u8(..)][random.usize(..40).min(2)]).collect();
+            assert_eq!(Slot::for_key(&key).0, redis_protocol::redis_keyslot(&key), "{}", key.escape_ascii());
         }
     }
 
