@@ -150,11 +150,12 @@ impl Copier<'_> {
             let _ = tokio::time::timeout(INTERVAL, leases.copies().batch_requested.notified()).await;
             let (number, mut copies) = (leases.copies().begin_batch(), Vec::new());
             let now = leases.now();
-            leases.ledgers().iter().for_each(|ledger| ledger.lock().take_queued_copies(now, &mut copies));
-            if !self.recipients.borrow().is_empty() {
-                for copies in into_messages(copies) {
-                    self.send(copies).await;
-                }
+            match self.recipients.borrow().is_empty() {
+                true => leases.ledgers().iter().for_each(|ledger| ledger.lock().discard_queued_copies()),
+                false => leases.ledgers().iter().for_each(|ledger| ledger.lock().take_queued_copies(now, &mut copies)),
+            }
+            for copies in into_messages(copies) {
+                self.send(copies).await;
             }
             leases.copies().finish_batch(number);
         }

@@ -89,6 +89,10 @@ impl Ledger {
         !self.queued_copies.is_empty()
     }
 
+    pub fn discard_queued_copies(&mut self) {
+        self.queued_copies.clear();
+    }
+
     pub fn take_queued_copies(&mut self, now: MonotonicTime, copies: &mut Vec<LeaseCopy>) {
         self.queued_copies.sort_unstable();
         self.queued_copies.dedup();

@@ -213,7 +213,11 @@ impl<'a> NodeMessage<'a> {
     pub fn decode(envelope: MessageEnvelope<'a>) -> Self {
         let mut fields = args(envelope.body);
         let kind = fields.next().unwrap_or_default();
-        let values = std::iter::from_fn(|| fields.next().zip(fields.next())).collect();
+        let values = match kind {
+            // A request or response has no named fields, and can have thousands of others.
+            b"ask" | b"answer" => HashMap::new(),
+            _ => std::iter::from_fn(|| fields.next().zip(fields.next())).collect(),
+        };
         NodeMessage { envelope, kind, fields: values }
     }
 

@@ -47,12 +47,14 @@ impl RecoveryStore<'_> {
 
     /// Waits until the master of each copy has recovered, so that the next recovery includes the copy.
     pub async fn keep_copies(&self, copies: &[LeaseCopy], service_in: impl Fn(Db) -> LinkCaller) -> Result<()> {
-        for copy in copies {
-            let (service, name) = (service_in(copy.key.db), copy.key.lock_name());
-            let epoch = self.wait_for_recovery(&service, name, Access::Grant).await?;
-            let receipt = Receipt { position: copy.position, ..self.runner.receipt(epoch, &copy.key, copy.number) };
-            let released = (copy.released_fence > 0).then_some((Release::Fenced(Fence(copy.released_fence)), 0));
-            self.runner.leases.record(&copy.key, (copy.state(), Origin::Copy), released, &receipt)?;
+        for copies in copies.chunk_by(|one, next| one.key.db == next.key.db) {
+            let service = service_in(copies[0].key.db);
+            for copy in copies {
+                let epoch = self.wait_for_recovery(&service, copy.key.lock_name(), Access::Grant).await?;
+                let receipt = Receipt { position: copy.position, ..self.runner.receipt(epoch, &copy.key, copy.number) };
+                let released = (copy.released_fence > 0).then_some((Release::Fenced(Fence(copy.released_fence)), 0));
+                self.runner.leases.record(&copy.key, (copy.state(), Origin::Copy), released, &receipt)?;
+            }
         }
         Ok(())
     }
