@@ -3,17 +3,19 @@
 import argparse
 import functools
 import hashlib
+import itertools
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import NamedTuple
 
 from harness import command
 from harness.command import Options, Part
-from harness.load import Target, redis_benchmark
+from harness.load import Target, pipeline, redis_benchmark
 from harness.nodes import LEASE_MS, start_nodes
 from harness.report import judged, table
 from harness.rounds import Figures, Rounds, tell
-from servers.topologies import Cluster, OneServer, Topology, WithSentinel
+from servers.topologies import SLOTS, Cluster, OneServer, Topology, WithSentinel, key_slot
+from servers.wire import request
 
 MIN_RATE_RATIO = 0.7
 # By the depth of the pipeline.
@@ -31,10 +33,12 @@ call('SET', key, ARGV[1], 'PX', '{LEASE_MS}')
 return 1
 """
 FORWARDED, SET_NX, ACQUIRE, LEAST = "a forwarded `SET`", "`SET NX` on a lock key", "`LOCK.ACQUIRE … WAIT`", "the least script, forwarded"
+IN_NEW_SLOTS = f"{ACQUIRE} on a new cluster"
 COMMANDS = {
     FORWARDED: f"SET cache:{ID} {TOKEN} PX {LEASE_MS}",
     SET_NX: f"SET order:{ID} {TOKEN} NX PX {LEASE_MS}",
     ACQUIRE: f"LOCK.ACQUIRE stock:{ID} {TOKEN} TTL {LEASE_MS} WAIT 10000",
+    IN_NEW_SLOTS: f"LOCK.ACQUIRE stock:{ID} {TOKEN} TTL {LEASE_MS} WAIT 10000",
     LEAST: f"EVALSHA {hashlib.sha1(LEAST_SCRIPT.encode()).hexdigest()} 1 stock:{ID} {TOKEN}",
 }
 
@@ -54,6 +58,22 @@ UPSTREAMS = [
 ]
 
 
+@functools.cache
+def _key_of_each_slot() -> list[str]:
+    keys: dict[int, str] = {}
+    names = (f"used:{number}" for number in itertools.count())
+    while len(keys) < SLOTS:
+        name = next(names)
+        keys.setdefault(key_slot(name), name)
+    return list(keys.values())
+
+
+def _use_all_slots(port: int) -> None:
+    """The first lock in a slot also creates its counter, and checks the master for that."""
+    for command in ("LOCK.ACQUIRE", "LOCK.RELEASE"):
+        pipeline(port, (request(command, key, "owner") for key in _key_of_each_slot()), b":")
+
+
 def _sample(options: Options, upstream: Upstream, topology: Topology, depth: int, load: str) -> Figures:
     """Each sample has a new node, because a running one would restore the locks that the flush removes."""
     for master in topology.masters:
@@ -62,6 +82,8 @@ def _sample(options: Options, upstream: Upstream, topology: Topology, depth: int
     with ExitStack() as cleanup:
         nodes = start_nodes(cleanup, options.binary, topology, 1, library_key=f"order:{0:024}", arguments=("--fair", upstream.fair_keys))
         send = functools.partial(redis_benchmark, Target(nodes, topology.masters), COMMANDS[load], depth=depth)
+        if isinstance(topology, Cluster) and load in (SET_NX, ACQUIRE):
+            _use_all_slots(nodes[0].port)
         send(WARM_UP_REQUESTS)
         return send(options.size(REQUESTS[depth], WARM_UP_REQUESTS))
 
