@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use fastrand::Rng;
+use lockgate_core::reclaim::register::SHORT_LEASE_MAX_MS;
 
 use super::holds::Hold;
 use super::nodes::NODES_MAX;
@@ -12,11 +13,16 @@ use crate::process::connection::Reply;
 use crate::process::faults::ms;
 
 pub const CLIENT_COUNT: usize = 6;
+/// Further clients, which keep long leases through the faults. `failover.strict` allows no such lease.
+pub const KEEPER_COUNT: usize = 3;
+const RIVAL_TTL_MS: u64 = 2000;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 const COUNTED_LIMIT: usize = 2;
 /// A long lease that is abandoned blocks its key, so those keys change this often.
 const LONG_KEY_LIFETIME_US: u64 = 15_000_000;
-const LONG_TTLS_MS: std::ops::Range<u64> = 60_001..600_000;
+const LONG_TTL_MAX_MS: u64 = 600_000;
+/// Such a lease has over a minute left when its run ends.
+const OUTLASTING_TTL_MS: u64 = 450_000;
 
 struct Client {
     run: Rc<Run>,
@@ -34,13 +40,18 @@ pub async fn run_client(run: Rc<Run>, id: usize, rng: Rng) {
     let mut client = Client { run, id, rng, name_count: 0, keys: Vec::new(), witnesses: [None; NODES_MAX] };
     while !client.run.world.is_finished() {
         ms(client.rng.u64(1..400)).await;
-        client.take_and_hold().await;
+        if id < CLIENT_COUNT { client.take_and_hold().await } else { client.keep_long_lease().await }
     }
 }
 
 impl Client {
     fn owner(&self) -> String {
         format!("c{}-{}", self.id, self.name_count)
+    }
+
+    /// The value of its `SET NX` lock.
+    fn token(&self) -> String {
+        format!("{}-token", self.owner())
     }
 
     /// Returns `None` for an error or no reply.
@@ -62,11 +73,15 @@ impl Client {
     }
 
     fn acknowledge(&self, hold: Hold) {
+        self.acknowledge_for(&self.owner(), hold);
+    }
+
+    fn acknowledge_for(&self, owner: &str, hold: Hold) {
         let (hold, faults) =
             (Hold { witnesses: self.witnesses, ..hold }, (!self.run.is_strict).then(|| self.run.fault_counts()));
         for key in &self.keys {
             let outcome =
-                self.run.holds.borrow_mut().acknowledge((key, &self.owner()), hold, self.run.now_us(), faults.as_ref());
+                self.run.holds.borrow_mut().acknowledge((key, owner), hold, self.run.now_us(), faults.as_ref());
             outcome.err().into_iter().for_each(|violation| self.run.fail(violation));
         }
     }
@@ -77,10 +92,17 @@ impl Client {
 
     fn draw_ttl_ms(&mut self) -> u64 {
         match self.rng.u8(..4) {
-            1.. if self.has_long_key() && !self.run.is_strict => self.rng.u64(LONG_TTLS_MS),
+            1.. if self.has_long_key() && !self.run.is_strict => self.draw_long_ttl_ms(),
             0 | 1 => self.run.short_ttl_max_ms,
             _ => self.rng.u64(300..self.run.short_ttl_max_ms),
         }
+    }
+
+    /// A node that takes over a long lease in its last minute counts it as a short one. So only the runs that allow guards of a minute
+    /// have such leases.
+    fn draw_long_ttl_ms(&mut self) -> u64 {
+        let may_become_short = self.run.short_ttl_max_ms == SHORT_LEASE_MAX_MS;
+        self.rng.u64(if may_become_short { SHORT_LEASE_MAX_MS + 1 } else { OUTLASTING_TTL_MS }..LONG_TTL_MAX_MS)
     }
 
     fn has_long_key(&self) -> bool {
@@ -89,13 +111,16 @@ impl Client {
 
     /// Makes a `SET NX` lock without an expiry, or with a long one, a `LOCK.*` hold. Returns `None` if the client holds nothing.
     async fn convert_library_lock(&mut self) -> Option<Hold> {
-        let (key, token) = (self.keys[0].clone(), format!("{}-token", self.owner()));
-        let ttl_ms = self.rng.bool().then(|| self.rng.u64(LONG_TTLS_MS));
+        let (key, token) = (self.keys[0].clone(), self.token());
+        let ttl_ms = self.rng.bool().then(|| self.draw_long_ttl_ms());
         let until_us = ttl_ms.map_or(u64::MAX, |ttl_ms| self.run.now_us() + ttl_ms * 1000);
         let expiry = ttl_ms.map(|ttl_ms| format!("PX {ttl_ms}")).unwrap_or_default();
         self.call(&format!("SET {key} {token} NX {expiry}")).await.filter(|reply| *reply != Reply::Nil)?;
         match self.call(&format!("LOCK.TRANSFER {key} {token} {}", self.owner())).await {
-            Some(Reply::Integer(_)) => Some(Hold { limit: 1, until_us, witnesses: self.witnesses }),
+            Some(Reply::Integer(_)) => {
+                self.run.holds.borrow_mut().endless_count += u64::from(ttl_ms.is_none());
+                Some(Hold { limit: 1, until_us, witnesses: self.witnesses })
+            }
             _ => self.call(&format!("LOCK.RELEASE {key} {token}")).await.and(None),
         }
     }
@@ -156,6 +181,49 @@ impl Client {
                 return self.name_count += 1;
             }
         }
+    }
+
+    /// Takes a key that no other client uses, and keeps asking for it under another name. So a lease that is lost gets a second holder.
+    async fn keep_long_lease(&mut self) {
+        self.name_count += 1;
+        let keys: Vec<String> = self.run.upstream.keys(&format!("long-{}", self.owner())).collect();
+        self.keys = self.rng.choice(keys).into_iter().collect();
+        let hold = if self.rng.u8(..4) > 0 {
+            self.convert_library_lock().await
+        } else {
+            let ttl_ms = self.draw_ttl_ms();
+            self.try_acquire(&self.owner(), ttl_ms).await
+        };
+        let Some(mut hold) = hold else { return };
+        self.acknowledge(hold);
+        let late_release = format!("LOCK.RELEASE {} {}", self.keys[0], self.token());
+        for _ in 0..self.rng.u8(..20) {
+            ms(self.rng.u64(..3000)).await;
+            let goes_on = match self.rng.u8(..20) {
+                _ if self.run.now_us() >= hold.until_us || self.run.world.is_finished() => false,
+                0 => self.extend(&mut hold).await,
+                1 => self.transfer(&mut hold).await,
+                // It frees the key if a recovery has brought the library's lock back.
+                2..8 => {
+                    self.call(&late_release).await;
+                    true
+                }
+                _ => {
+                    let rival = self.try_acquire("rival", RIVAL_TTL_MS).await;
+                    rival.inspect(|rival| self.acknowledge_for("rival", *rival)).is_none()
+                }
+            };
+            if !goes_on {
+                return;
+            }
+        }
+        self.release().await;
+    }
+
+    async fn try_acquire(&mut self, owner: &str, ttl_ms: u64) -> Option<Hold> {
+        let until_us = self.run.now_us() + ttl_ms * 1000;
+        let reply = self.call(&format!("LOCK.ACQUIRE {} {owner} TTL {ttl_ms}", self.keys[0])).await;
+        matches!(reply, Some(Reply::Integer(_))).then_some(Hold { limit: 1, until_us, witnesses: self.witnesses })
     }
 
     async fn extend(&mut self, hold: &mut Hold) -> bool {

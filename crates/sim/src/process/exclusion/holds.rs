@@ -29,6 +29,7 @@ pub struct Holds {
     /// With each hold, whether it has had a second holder that the contract allows.
     by_key: BTreeMap<String, BTreeMap<String, (Hold, bool)>>,
     pub grant_count: u64,
+    pub endless_count: u64,
     pub has_had_conflict: bool,
 }
 

@@ -54,6 +54,7 @@ struct Run {
 #[derive(Debug, Default)]
 struct Totals {
     grants: u64,
+    endless_holds: u64,
     guarded_runs: u64,
     runs_with_second_holder: u64,
 }
@@ -162,7 +163,8 @@ async fn run(world: Rc<World>, topology: Topology, is_strict: bool) -> Totals {
         (0..node_count).for_each(|node_index| run.start_node(node_index, true));
         run.await_grants(run.recovery_timeout()).await;
         let spawn_client = |id| run.world.tasks.spawn_local(client::run_client(run.clone(), id, rng.fork()));
-        let clients = (0..client::CLIENT_COUNT).map(spawn_client).collect();
+        let keeper_count = if is_strict { 0 } else { client::KEEPER_COUNT };
+        let clients = (0..client::CLIENT_COUNT + keeper_count).map(spawn_client).collect();
         if rng.u8(..3) == 0 {
             run.inject_harmless_failures(rng).await;
         } else {
@@ -178,12 +180,13 @@ async fn run(world: Rc<World>, topology: Topology, is_strict: bool) -> Totals {
     ms(DRAIN_MS).await;
     let holds = run.holds.borrow();
     let (guarded_runs, runs_with_second_holder) = ((run.guarded_calls.get() > 0).into(), holds.has_had_conflict.into());
-    Totals { grants: holds.grant_count, guarded_runs, runs_with_second_holder }
+    Totals { grants: holds.grant_count, endless_holds: holds.endless_count, guarded_runs, runs_with_second_holder }
 }
 
 fn run_seeds(topology: Topology, is_strict: bool, count: u64) -> Totals {
     let merge = |sum: &mut Totals, one: Totals| {
         sum.grants += one.grants;
+        sum.endless_holds += one.endless_holds;
         sum.guarded_runs += one.guarded_runs;
         sum.runs_with_second_holder += one.runs_with_second_holder;
     };
@@ -195,10 +198,10 @@ fn run_seeds(topology: Topology, is_strict: bool, count: u64) -> Totals {
 
 fn check(topology: Topology, is_strict: bool, default_count: u64) {
     let totals = run_seeds(topology, is_strict, run_count(default_count));
-    assert!(
-        !are_default_runs() || (totals.grants > 0 && (totals.guarded_runs > 0 || topology != Topology::Single)),
-        "{totals:?}"
-    );
+    if are_default_runs() {
+        assert!(totals.grants > 0 && (totals.endless_holds > 0 || is_strict), "{totals:?}");
+        assert!(totals.guarded_runs > 0 || topology != Topology::Single, "{totals:?}");
+    }
 }
 
 #[test]

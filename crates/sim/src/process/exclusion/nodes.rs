@@ -8,7 +8,8 @@ use super::holds::FaultCounts;
 use super::{Run, STRICT_MAX_TTL_MS};
 use crate::process::connection::Connection;
 use crate::process::faults::{ms, stop_node};
-use lockgate_config::Config;
+use crate::process::plan::PRIVATE_PREFIX;
+use lockgate_config::{Config, RuleConfig};
 
 pub const NODES_MAX: usize = 3;
 const LIMITS: [&str; 4] = ["0s", "0s", "90s", "10m"];
@@ -71,6 +72,8 @@ impl Run {
         let mut config =
             Config { max_ttl: self.is_strict.then_some(Duration::from_millis(STRICT_MAX_TTL_MS)), ..Config::default() };
         (config.nodes.id, config.failover.strict) = (Some(id), self.is_strict);
+        // Without a rule, a string that has no expiry is data, and cannot be transferred.
+        config.lock_keys.push(RuleConfig::for_pattern(&format!("{PRIVATE_PREFIX}long*")));
         self.upstream.url().into_iter().for_each(|upstream| config.upstream = upstream);
         self.world.start_node_with(node_index, config, 0);
         self.world.net.set_max_latency(node_index, self.max_latency_ms);
