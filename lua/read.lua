@@ -1,4 +1,4 @@
--- Reads the state of keys for a node's ledger, inside numbered.lua. Fails on a replica, which may lack locks that are yet to be written back.
+-- Reads the state of keys for a node's ledger, inside numbered.lua. Fails on a replica, which may lack locks that are yet to be restored.
 -- KEYS: key 1 … n
 -- ARGV: the longest string to return, 1 if absent keys need a number too, 1 to ask whether the user may send the same reads as commands
 -- After a single key, the group arguments of lib/group_hold.lua may follow.

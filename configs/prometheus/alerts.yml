@@ -92,7 +92,7 @@ groups:
           summary: "Owners wait for one another in a circle; each time one call is ended"
           runbook: docs/operate/troubleshooting.md#deadlocks
 
-      # The counter without labels exists from the start, so that the first overlap of a kind is an increase too.
+      # The counter without labels exists from the start, so that the first overlap of a family is an increase too.
       - alert: LockgateOverlap
         expr: sum(increase(lockgate_lock_overlaps_total[10m])) > 0
         labels: { severity: critical }
@@ -118,7 +118,7 @@ groups:
         expr: sum(increase(lockgate_reclaim_conflicts_total[10m])) > 0
         labels: { severity: critical }
         annotations:
-          summary: "After a failover, locks had another holder before their leases could be written back"
+          summary: "After a failover, locks had another holder before their leases could be restored"
           runbook: docs/runbooks/reclaim.md
 
       # Short holds leave the gauge at 0 in some scrapes.

@@ -1,4 +1,4 @@
--- The whole content of a library's lock in a hash or a sorted set, as one string. crates/core/src/reclaim/snapshot.rs has the layout.
+-- The whole content of a library's lock in a hash or a sorted set, as one string. crates/core/src/recovery/snapshot.rs has the layout.
 local PREFIX = '\0lockgate:'
 local MEMBERS_MAX, BYTES_MAX = 256, 16384
 

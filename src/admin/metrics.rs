@@ -176,7 +176,7 @@ impl Collector for MetricsSnapshot {
         let longest = ConstGauge::new(stats.longest_wait_ms as f64 / 1000.0);
         encode_metric(encoder, "lock_longest_wait_seconds", "Longest current wait at the head of a queue", &longest)?;
         self.encode_cert_expiry(encoder)?;
-        self.encode_reclaim(encoder)?;
+        self.encode_recovery(encoder)?;
         self.encode_fair(encoder)?;
         self.encode_profile(encoder)?;
         let (shadow, taken) = (stats.shadow_estimates.named_counts(), &self.dedicated_links_by_reason);
@@ -244,9 +244,9 @@ impl MetricsSnapshot {
     }
 
     fn encode_profile(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let kinds = &self.lock_metrics.profile;
+        let by_label = &self.lock_metrics.profile;
         let mut all = ProfileCounts::default();
-        kinds.values().for_each(|counts| all.add(*counts));
+        by_label.values().for_each(|counts| all.add(*counts));
         let overruns_help = "Releases and extensions that came after the lease had ended";
         let overlaps_help = "Overruns during which another owner had the lock";
         encode_metric(encoder, "lock_overruns", overruns_help, &ConstCounter::new(all.overruns))?;
@@ -261,7 +261,7 @@ impl MetricsSnapshot {
             ("profile_overlaps", overlaps_help, |kind| kind.overlaps as f64),
         ];
         for (name, help, read) in counters {
-            let series = kinds.iter().map(|(label, counts)| (&**label, ConstCounter::new(read(counts))));
+            let series = by_label.iter().map(|(label, counts)| (&**label, ConstCounter::new(read(counts))));
             family(encoder, name, help, "kind", series)?;
         }
         Ok(())
@@ -294,18 +294,18 @@ impl MetricsSnapshot {
         Ok(())
     }
 
-    fn encode_reclaim(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let Metrics { reclaim, reclaim_bytes_max, unprotected_locks: unprotected, .. } = &self.lock_metrics;
+    fn encode_recovery(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let Metrics { recovery, recovery_bytes_max, unprotected_locks: unprotected, .. } = &self.lock_metrics;
         for (name, help, value) in [
-            ("locks_reclaimed", "Leases written back to a new or restarted master", reclaim.reclaimed),
-            ("reclaim_conflicts", "Leases not written back because the key had another holder", reclaim.conflicts),
-            ("reclaim_recoveries", "Recoveries completed on a new or restarted master", reclaim.recoveries),
+            ("locks_reclaimed", "Leases restored on a new or restarted master", recovery.restored),
+            ("reclaim_conflicts", "Leases not restored because the key had another holder", recovery.conflicts),
+            ("reclaim_recoveries", "Recoveries completed on a new or restarted master", recovery.recoveries),
         ] {
             encode_metric(encoder, name, help, &ConstCounter::new(value))?;
         }
-        let duration = ConstCounter::new(reclaim.recovery_us as f64 / 1e6);
+        let duration = ConstCounter::new(recovery.recovery_us as f64 / 1e6);
         encode_metric(encoder, "reclaim_duration_seconds", "Total duration of the completed recoveries", &duration)?;
-        let guard_left = ConstGauge::new(reclaim.guard_left_ms as f64 / 1e3);
+        let guard_left = ConstGauge::new(recovery.guard_left_ms as f64 / 1e3);
         encode_metric(
             encoder,
             "restart_guard_seconds",
@@ -316,11 +316,11 @@ impl MetricsSnapshot {
             (
                 "reclaim_recovering_masters",
                 "Masters on which lock commands wait for a recovery",
-                reclaim.recovering_masters,
+                recovery.recovering_masters,
             ),
-            ("reclaim_leases", "Leases that this node keeps in order to restore them", reclaim.protected_locks),
-            ("reclaim_memory_used_bytes", "Memory used by those leases", reclaim.registry_bytes),
-            ("reclaim_memory_max_bytes", "The setting failover.memory", *reclaim_bytes_max),
+            ("reclaim_leases", "Leases that this node keeps in order to restore them", recovery.protected_locks),
+            ("reclaim_memory_used_bytes", "Memory used by those leases", recovery.registry_bytes),
+            ("reclaim_memory_max_bytes", "The setting failover.memory", *recovery_bytes_max),
         ] {
             encode_metric(encoder, name, help, &ConstGauge::new(value))?;
         }

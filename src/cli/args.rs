@@ -308,15 +308,15 @@ pub(super) enum LocksCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Show which kinds of lock cost the most waiting, on all nodes; needs a running Lockgate
+    /// Show which families of locks cost the most waiting, on all nodes; needs a running Lockgate
     Profile {
         /// What to rank by
         #[arg(long, value_name = "FIGURE", value_enum, default_value_t)]
         by: ProfileOrder,
-        /// The maximum number of kinds
+        /// The maximum number of families
         #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
         count: u32,
-        /// Print the profile as JSON, with the ten busiest keys of each kind
+        /// Print the profile as JSON, with the ten busiest keys of each family
         #[arg(long)]
         json: bool,
     },

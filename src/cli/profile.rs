@@ -9,7 +9,7 @@ use lockgate_resp::protocol::frame::Value;
 const MAX_NAME_CHARS: usize = 60;
 
 pub(super) const PROFILE_HEADERS: [&str; 11] = [
-    "KIND",
+    "FAMILY",
     "GRANTS",
     "CONTENDED",
     "REFUSED",
@@ -43,7 +43,7 @@ impl ProfileOrder {
     }
 }
 
-/// One kind of lock. All its text is safe for a terminal.
+/// One family. All its text is safe for a terminal.
 pub(super) struct ProfileRow {
     /// One for each of [`PROFILE_HEADERS`].
     pub cells: [String; 11],
@@ -58,22 +58,23 @@ pub(super) struct ProfileRow {
 }
 
 impl ProfileRow {
-    pub(super) fn parse(kind: &Value<'_>) -> Self {
-        let pattern = escape_truncated(&map_bytes(kind, "pattern").unwrap_or_default(), MAX_NAME_CHARS);
-        let count = |name| map_text(kind, name);
+    pub(super) fn parse(family: &Value<'_>) -> Self {
+        let pattern = escape_truncated(&map_bytes(family, "pattern").unwrap_or_default(), MAX_NAME_CHARS);
+        let count = |name| map_text(family, name);
         let time = |name| {
-            map_text(kind, name).parse().map(|ms: f64| format_duration_ms(ms.round() as u64)).unwrap_or_default()
+            map_text(family, name).parse().map(|ms: f64| format_duration_ms(ms.round() as u64)).unwrap_or_default()
         };
-        let keys = map_items(kind, "hottest")
+        let keys = map_items(family, "hottest")
             .iter()
             .map(|key| escape_truncated(key.as_bytes().unwrap_or_default(), MAX_NAME_CHARS));
         let grants =
-            map_items(kind, "hottest_grants").iter().map(|count| count.as_integer().map_or(0, i64::unsigned_abs));
-        let missing = Vec::from_iter(map_items(kind, "missing_nodes").iter().filter_map(Value::as_bytes).map(escape));
+            map_items(family, "hottest_grants").iter().map(|count| count.as_integer().map_or(0, i64::unsigned_abs));
+        let missing = Vec::from_iter(map_items(family, "missing_nodes").iter().filter_map(Value::as_bytes).map(escape));
         ProfileRow {
             missing_nodes: (!missing.is_empty()).then(|| format!("without the figures of {}", missing.join(", "))),
-            warning: lease_warning(kind).map(|problem| format!("{pattern}: {problem}; lengthen the lease or renew it")),
-            overlaps: map_items(kind, "latest_overlaps").iter().map(describe_overlap).collect(),
+            warning: lease_warning(family)
+                .map(|problem| format!("{pattern}: {problem}; lengthen the lease or renew it")),
+            overlaps: map_items(family, "latest_overlaps").iter().map(describe_overlap).collect(),
             hottest: keys.zip(grants).collect(),
             cells: [
                 pattern,
@@ -108,14 +109,14 @@ fn describe_overlap(overlap: &Value<'_>) -> String {
     )
 }
 
-/// The worst of what has happened to the leases of `kind`.
-fn lease_warning(kind: &Value<'_>) -> Option<String> {
+/// The worst of what has happened to the leases of `family`.
+fn lease_warning(family: &Value<'_>) -> Option<String> {
     let problems = [
         ("overlaps", "went on beside the next holder"),
         ("overruns", "outlasted the lease"),
         ("near_expiry", "used over 80 % of the lease"),
     ];
-    problems.into_iter().find_map(|(field, problem)| match map_u64(kind, field)? {
+    problems.into_iter().find_map(|(field, problem)| match map_u64(family, field)? {
         0 => None,
         1 => Some(format!("1 hold {problem}")),
         count => Some(format!("{count} holds {problem}")),

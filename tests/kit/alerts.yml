@@ -180,7 +180,7 @@ tests:
               summary: "The upstream cannot write its append-only file: it refuses writes, and a restart loses what is new"
               runbook: docs/operate/backup.md#when-a-backup-fails
 
-  - name: A reclaim conflict is reported at once, and a reclaimed lock is not
+  - name: A conflict is reported at once, and a restored lock is not
     interval: 15s
     input_series:
       - { series: 'lockgate_locks_reclaimed_total{instance="a"}', values: "0x4 500x116" }
@@ -192,7 +192,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations:
-              summary: After a failover, locks had another holder before their leases could be written back
+              summary: After a failover, locks had another holder before their leases could be restored
               runbook: docs/runbooks/reclaim.md
       - { eval_time: 20m, alertname: LockgateReclaimConflicts, exp_alerts: [] }
 

@@ -268,7 +268,7 @@ def check_restore(deployment):
             deployment.start_redis(host)
         deployment.await_replicas()
         eventually("the data is restored", lambda: all(ask(host, 6379, "GET", "fruit") == "apple" for host in SERVERS))
-        eventually("the lock is written back", lambda: ask(NODES[0], 7379, "LOCK.RELEASE", "lock:since-backup", "ann") == 1)
+        eventually("the lock is restored", lambda: ask(NODES[0], 7379, "LOCK.RELEASE", "lock:since-backup", "ann") == 1)
     # A restart must not undo what the runbook for a security incident has changed.
     assert ask(master, 6379, "AUTH", "app", "new-password")
 

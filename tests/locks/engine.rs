@@ -145,7 +145,7 @@ struct Client {
 
 /// Recovery needs the background tasks, which these nodes do not run.
 fn settings() -> LockSettings {
-    let failover = FailoverSettings { reclaims: false, ..FailoverSettings::default() };
+    let failover = FailoverSettings { recovers: false, ..FailoverSettings::default() };
     LockSettings { node_id: "n1".into(), poll_interval_ms: 0, failover, ..LockSettings::default() }
 }
 

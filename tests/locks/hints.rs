@@ -252,7 +252,7 @@ fn a_server_that_hangs_is_given_up_and_watched_again_when_it_goes_on() {
 #[test]
 fn waiting_costs_no_polling() {
     let server = RedisServer::start();
-    // With reclaim, the node would also refresh its entry in the register.
+    // With recovery, the node would also refresh its entry in the register.
     let config = "failover.reclaim = false\n[nodes]\nheartbeat = '100ms'\ntimeout = '500ms'\n";
     let lockgate = Lockgate::for_server_with(&server, config);
     server.wire().run("SET k stranger PX 60000");

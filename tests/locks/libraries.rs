@@ -38,9 +38,9 @@ fn run_against_nodes(flags: &[&str], rules: &str, script: &str, arguments: &[&st
 }
 
 #[track_caller]
-fn check_reclaim(languages: &[&str]) {
+fn check_recovery(languages: &[&str]) {
     let (direct, mut deployment) = (RedisServer::start(), deploy(&FAIR, ""));
-    let mut command = script_for("check_library_reclaim.py", &direct, &deployment);
+    let mut command = script_for("check_library_recovery.py", &direct, &deployment);
     restart_while_holding(command.arg("--driver").args(languages), &mut deployment);
 }
 
@@ -89,7 +89,7 @@ fn libraries_with_fair_hold_are_fair_and_listed() {
 
 #[test]
 fn the_locks_of_python_and_node_libraries_survive_an_empty_restart() {
-    check_reclaim(&["python", "node"]);
+    check_recovery(&["python", "node"]);
 }
 
 #[test]
@@ -133,7 +133,7 @@ mod other_languages {
 
     #[test]
     fn the_locks_of_java_go_and_php_libraries_survive_an_empty_restart() {
-        check_reclaim(&["java", "go", "php"]);
+        check_recovery(&["java", "go", "php"]);
     }
 
     #[test]

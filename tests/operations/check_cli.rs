@@ -25,7 +25,7 @@ fn check_evaluates_the_server_configuration(kind: ServerKind) {
     assert_eq!(code, Some(0), "{good}");
     assert!(good.contains("ok        scripts: allowed"), "{good}");
     assert!(good.contains("ok        hints: tracking and pub/sub are allowed"), "{good}");
-    assert!(good.contains("ok        failover: running nodes reclaim their locks"), "{good}");
+    assert!(good.contains("ok        failover: running nodes restore their locks"), "{good}");
     client.run("CONFIG SET maxmemory 100mb");
     client.run("CONFIG SET maxmemory-policy allkeys-lru");
     client.run("SET job:lock w");
@@ -58,10 +58,10 @@ fn check_beside_a_running_node_checks_its_upstream() {
     direct.run("CONFIG SET requirepass p@ss");
     let node = lockgate_testkit::Lockgate::serve(&["--upstream", &server.url().replace("://", "://:p%40ss@")], None);
     let logged_in = lockgate(&["check", "--connect", &format!("redis://:p%40ss@{}", node.addr())]);
-    for (output, reclaims) in [(beside, false), (logged_in, true)] {
+    for (output, recovers) in [(beside, false), (logged_in, true)] {
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(text.contains(&server.addr().to_string()) && text.contains("BLOCKER   memory"), "{text}");
-        assert_eq!(text.contains("running nodes reclaim their locks"), reclaims, "{text}");
+        assert_eq!(text.contains("running nodes restore their locks"), recovers, "{text}");
     }
     let refused = lockgate(&["check", "--listen", &node.addr().to_string()]);
     assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("give the --upstream"));

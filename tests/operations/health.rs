@@ -2,7 +2,7 @@
 
 mod certificates;
 mod ping;
-mod reclaim;
+mod recovery;
 
 use lockgate_testkit::{
     Admin, Certificates, Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually, on_each_server,

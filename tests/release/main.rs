@@ -11,7 +11,7 @@ mod files;
 mod fixtures;
 mod interface;
 mod keyspace;
-mod reclaim;
+mod recovery;
 mod stopped_node;
 mod two_nodes;
 
@@ -48,7 +48,7 @@ stored_since! {
     2 => keyspace::a_recovery_waits_for_the_node_in_a_stored_roster,
     3 => keyspace::the_leases_in_the_mark_of_a_crashed_node_count_as_unprotected,
     3 => stopped_node::a_stored_family_is_detected_from_its_first_acquire,
-    3 => stopped_node::the_leases_that_a_released_node_stored_are_reclaimed,
+    3 => stopped_node::the_leases_that_a_released_node_stored_are_restored,
     4 => stopped_node::a_stored_wide_family_covers_a_new_name,
 }
 

@@ -71,7 +71,7 @@ pub fn a_stored_wide_family_covers_a_new_name(release: &Release) {
     await_reply(&node, "LOCK.LIST 0 MATCH mailbox:* COUNT 1000", |page| page.items()[1].items().len() == 1);
 }
 
-pub fn the_leases_that_a_released_node_stored_are_reclaimed(release: &Release) {
+pub fn the_leases_that_a_released_node_stored_are_restored(release: &Release) {
     let (mut server, _node) = serve_after_stop(release);
     let values = |server: &RedisServer| server.wire().run(&format!("MGET {}", LOCKS.join(" ")));
     let held = values(&server);

@@ -14,7 +14,7 @@ mod managed;
 mod one_address;
 mod outages;
 mod quorum;
-mod reclaim;
+mod recovery;
 mod sentinel;
 mod sentinel_clients;
 mod sentinel_outage;

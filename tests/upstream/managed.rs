@@ -145,7 +145,7 @@ fn three_client_libraries_exclude_each_other() {
 
 #[test]
 fn held_locks_are_restored_when_the_service_loses_them() {
-    // `reclaim::topologies` covers clusters.
+    // `recovery::topologies` covers clusters.
     let profiles = Profile::selected().into_iter().filter(|profile| profile.topology != Topology::Cluster).collect();
     on_profiles(profiles, "", |service, [node, other]| {
         let (mut ann, mut bob) = (node.wire(), other.wire());

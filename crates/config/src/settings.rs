@@ -219,13 +219,13 @@ settings! {
 settings! {
     /// Protection of locks against a master that loses writes.
     pub struct FailoverConfig in [failover] {
-        /// Writes acknowledged leases back to a new or restarted master; with false, what the upstream loses is lost.
+        /// Restores acknowledged leases on a new or restarted master; with false, what the upstream loses is lost.
         reclaim: bool = true;
         /// Grants no LOCK.* lock for max_ttl where no running node knows what a master has lost; the same on all nodes.
         strict: bool = false;
         /// How long new grants wait for a silent node after a failover; the same on all nodes.
         grace: Duration = secs(3), range(millis(100), DAY);
-        /// On a master that has just started, waits the grace period for earlier nodes; false is for tests with a new Redis.
+        /// On a master that has just started, waits failover.grace for earlier nodes; false is for tests with a new Redis.
         cold_start_wait: bool = true;
         /// Memory for the leases that this node keeps in order to restore them; further locks are unprotected.
         memory: ByteSize = ByteSize(512 << 20), range(ByteSize(1 << 10), ByteSize(1 << 40));
@@ -443,7 +443,7 @@ settings! {
         detect: Option<bool> = None;
         /// Treats a SET without NX or XX as an acquire, which fails with LOCKED if another owner has the key.
         set_acquires: bool = false;
-        /// Which locks are written back after a failover: expiring, all or none; empty means expiring, or all with set_acquires.
+        /// Which locks are restored after a failover: expiring, all or none; empty means expiring, or all with set_acquires.
         reclaim: Option<RuleReclaim> = None;
         /// JSON pointer to the owner in a lock's value, such as "/Pull/URL"; the rest of the value is never shown.
         owner: Option<String> = None;
@@ -492,7 +492,7 @@ impl RuleConfig {
         self.fair && self.detect.unwrap_or(self.pattern == "*")
     }
 
-    pub fn reclaims(&self) -> RuleReclaim {
+    pub fn restores(&self) -> RuleReclaim {
         self.reclaim.unwrap_or(if self.set_acquires { RuleReclaim::All } else { RuleReclaim::Expiring })
     }
 }

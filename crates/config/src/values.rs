@@ -39,7 +39,7 @@ pub enum DeadlockModeConfig {
     Off,
 }
 
-/// Which locks of a rule are written back after a failover.
+/// Which locks of a rule are restored after a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleReclaim {
     /// Those that have an expiry.

@@ -11,6 +11,6 @@ pub mod group;
 pub mod hash;
 pub mod locks;
 pub mod mode;
-pub mod reclaim;
+pub mod recovery;
 pub mod text;
 pub mod value;

@@ -1,4 +1,4 @@
-//! Health reasons for locks that a failover can lose, because reclaim cannot restore them. No I/O.
+//! Health reasons for locks that a failover can lose, because a recovery cannot restore them. No I/O.
 
 use super::{HealthReason, HealthReport};
 
@@ -11,7 +11,7 @@ const LOST_NODE_PENALTY: u8 = 5;
 /// Maximum node IDs in one message.
 const NAMED_NODES_MAX: usize = 5;
 
-/// The held locks that reclaim cannot restore, by cause.
+/// The held locks that a recovery cannot restore, by cause.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnprotectedLocks {
     /// This node's locks that did not fit into `failover.memory`.
@@ -26,7 +26,7 @@ pub struct UnprotectedLocks {
     pub of_lost_nodes: u64,
     /// This node's `LOCK.*` locks with a lease of over a minute, while no peer has a copy of them.
     pub uncopied: u64,
-    /// The upstream's error, while it refuses a command that reclaim needs.
+    /// The upstream's error, while it refuses a command that a recovery needs.
     pub refusal: Option<String>,
     /// This node's locks that are unprotected because of `refusal`, or that it may not read.
     pub refused: u64,
@@ -57,7 +57,7 @@ impl UnprotectedLocks {
         let mut reasons = Vec::new();
         if let Some(refusal) = self.refusal.as_deref().or((self.refused > 0).then_some("reading them")) {
             let message = format!(
-                "{} unprotected against a failover, because the upstream refuses a command that reclaim needs \
+                "{} unprotected against a failover, because the upstream refuses a command that a recovery needs \
                  ({refusal}); give the URL's user the permissions in docs/deploy/permissions.md",
                 count_of_locks(self.refused)
             );

@@ -27,7 +27,7 @@ pub struct Inspection {
     node: Arc<Node>,
     locks: Arc<Locks>,
     libraries: Arc<Libraries>,
-    reclaim: Arc<RecoveryState>,
+    recovery: Arc<RecoveryState>,
     reader: Arc<LockReader>,
     scanner: Arc<LockScanner>,
     pub listeners: Arc<Listeners>,
@@ -50,7 +50,7 @@ impl Inspection {
         node: &Arc<Node>,
         locks: &Arc<Locks>,
         libraries: &Arc<Libraries>,
-        reclaim: &Arc<RecoveryState>,
+        recovery: &Arc<RecoveryState>,
         listeners: Arc<Listeners>,
     ) -> Self {
         let Tables { wait_queues, holds, keepalives, .. } = &locks.tables;
@@ -82,14 +82,14 @@ impl Inspection {
         let upstream_health = UpstreamHealth::new(
             node.clone(),
             node.master_confirmation.clone(),
-            reclaim.clone(),
+            recovery.clone(),
             detection_table.clone(),
         );
         Inspection {
             node: node.clone(),
             locks: locks.clone(),
             libraries: libraries.clone(),
-            reclaim: reclaim.clone(),
+            recovery: recovery.clone(),
             waiter_commands: WaiterCommands {
                 node: node.clone(),
                 wait_queues: wait_queues.clone(),
@@ -150,7 +150,7 @@ impl Inspection {
             profile: &listeners.profile,
             fair_table: &libraries.fair_table,
             detection_table: &libraries.detection_table,
-            reclaim: &self.reclaim,
+            recovery: &self.recovery,
             status: &self.status,
             shadow: &self.shadow,
             upstream_health: &self.upstream_health,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_libraries::detection::DetectionTable;
-use lockgate_locks::events::{Event, KindTag, Listener};
+use lockgate_locks::events::{Event, FamilyTag, Listener};
 use lockgate_node::Node;
 
 use crate::event_log::EventLog;
@@ -46,7 +46,7 @@ impl Listener for Listeners {
         self.log.on_event(event, at);
     }
 
-    fn kind_of(&self, lock: &LockKey) -> KindTag {
-        self.profile.kind_of(lock)
+    fn family_of(&self, lock: &LockKey) -> FamilyTag {
+        self.profile.family_of(lock)
     }
 }

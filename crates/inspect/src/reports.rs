@@ -67,9 +67,9 @@ pub struct Metrics {
     pub is_audit_blocked: bool,
     pub health_score: u64,
     pub fair: FairStatus,
-    pub reclaim: RecoveryStatus,
+    pub recovery: RecoveryStatus,
     /// `failover.memory`.
-    pub reclaim_bytes_max: u64,
+    pub recovery_bytes_max: u64,
     pub unprotected_locks: UnprotectedLocks,
     /// Time from a client's first attempt to its grant.
     pub acquire_latency: DurationHistogram,
@@ -79,7 +79,7 @@ pub struct Metrics {
     pub hold_time: DurationHistogram,
     /// Time from a release to the next waiter's grant.
     pub hand_over_latency: DurationHistogram,
-    /// By the label of the kind of lock.
+    /// By the label of the family.
     pub profile: BTreeMap<String, Counts>,
 }
 
@@ -94,7 +94,7 @@ pub struct NodeReports<'a> {
     pub profile: &'a crate::stats::Profile,
     pub fair_table: &'a FairTable,
     pub detection_table: &'a DetectionTable,
-    pub reclaim: &'a RecoveryState,
+    pub recovery: &'a RecoveryState,
     pub status: &'a LocalStatus,
     pub shadow: &'a ShadowModeEstimator,
     pub upstream_health: &'a UpstreamHealth,
@@ -109,7 +109,7 @@ impl NodeReports<'_> {
         let ends = |end: LockCallOutcome| counts.outcomes[end as usize];
         let peers = membership.roster().peers().len();
         let nodes_lost = membership.roster().dead_peer_count(now);
-        let reclaim = self.reclaim.status();
+        let recovery = self.recovery.status();
         let fair = self.fair_table.status();
         let (queue_depth, longest_wait_ms) = self.local_waiters.totals();
         let rule_of = |name: &[u8]| {
@@ -146,10 +146,10 @@ impl NodeReports<'_> {
             denied_calls: stats.denied_count.load(Ordering::Relaxed),
             is_audit_blocked: self.node.events.is_audit_blocked(),
             health_score: u64::from(self.upstream_health.health_report().score),
-            unprotected_locks: self.upstream_health.unprotected_locks(&reclaim),
+            unprotected_locks: self.upstream_health.unprotected_locks(&recovery),
             fair: FairStatus { bytes: fair.bytes + self.detection_table.size_bytes() as u64, ..fair },
-            reclaim,
-            reclaim_bytes_max: settings.failover.memory_bytes,
+            recovery,
+            recovery_bytes_max: settings.failover.memory_bytes,
             acquire_latency: counts.duration_histogram(DurationMetric::Acquisition),
             wait_time: counts.duration_histogram(DurationMetric::Wait),
             hold_time: counts.duration_histogram(DurationMetric::Hold),
@@ -175,7 +175,7 @@ impl NodeReports<'_> {
         let Node { clock, settings, store, .. } = node;
         let mut counts = stats.counters.sum();
         holds.stream().preview(None, |event, _| counts.record_wait_event(event));
-        let reclaim = self.reclaim.status();
+        let recovery = self.recovery.status();
         let mut families =
             self.detection_table.list_families(if visible.is_all() { LISTED_FAMILIES_MAX } else { usize::MAX });
         families.retain(|family| visible.has_pattern(&family.pattern.glob));
@@ -217,8 +217,8 @@ impl NodeReports<'_> {
             ("rules", grant_counts_reply("match", &rules)),
             ("roles", grant_counts_reply("role", &roles)),
             ("shadow", self.shadow_reply(visible)),
-            ("reclaimed", integer(reclaim.reclaimed)),
-            ("reclaim_conflicts", integer(reclaim.conflicts)),
+            ("reclaimed", integer(recovery.restored)),
+            ("reclaim_conflicts", integer(recovery.conflicts)),
             ("detected_families", array(families.iter().map(|family| bulk(&family.pattern.glob)))),
             ("detected_family_count", integer(self.detection_table.family_count() as u64)),
             ("now", integer(clock.now_unix_ms())),
@@ -279,8 +279,8 @@ impl NodeReports<'_> {
         line("locks_expired", &metrics.expired_leases);
         line("deadlocks", &metrics.deadlocks);
         line("fallbacks", &metrics.set_nx_fallbacks);
-        line("reclaimed", &metrics.reclaim.reclaimed);
-        line("reclaim_conflicts", &metrics.reclaim.conflicts);
+        line("reclaimed", &metrics.recovery.restored);
+        line("reclaim_conflicts", &metrics.recovery.conflicts);
         line("unprotected_locks", &health.unprotected_locks);
         section
     }

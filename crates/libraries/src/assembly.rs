@@ -87,7 +87,7 @@ impl Libraries {
             queue_driver: queues.queue_driver.clone(),
         });
         let write_observer =
-            WriteObserver { membership: node.membership.clone(), reclaim: recovery.state.clone(), targets };
+            WriteObserver { membership: node.membership.clone(), recovery: recovery.state.clone(), targets };
         let node = node.clone();
         Libraries { node, detection_table, fair_table, fair, adoption, learner, set_nx, write_observer, quorum_writes }
     }

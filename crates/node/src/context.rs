@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use lockgate_core::detect::TokenForm;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::reclaim::register::GrantorState;
+use lockgate_core::recovery::register::GrantorState;
 use lockgate_store::{KeyLayout, Store};
 use lockgate_telemetry::events::EventHub;
 use lockgate_upstream::confirmation::MasterConfirmation;

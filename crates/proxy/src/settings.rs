@@ -98,7 +98,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
         user_limits: UserLimits::from_config(&config.acl.limits),
         required_replicas: config.wait_replicas,
         failover: FailoverSettings {
-            reclaims: config.failover.reclaim,
+            recovers: config.failover.reclaim,
             is_strict: config.failover.strict,
             grace_ms: duration_ms(config.failover.grace),
             cold_start_wait_ms: if config.failover.cold_start_wait { duration_ms(config.failover.grace) } else { 0 },

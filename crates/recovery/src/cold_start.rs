@@ -4,13 +4,16 @@
 //!
 //! The epoch's round does the waiting. This module finds the affected masters as soon as the node starts, because during the wait the node
 //! is not ready, and lets only calls that grant nothing pass.
+//!
+//! Redis does not report the time of a promotion, so on a master that may have been promoted the wait counts from this node's first
+//! connection. A script on a declared key waits like a grant, unless the key has one of its tokens.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use lockgate_config::url::Address;
-use lockgate_store::reclaim::MasterConnection;
+use lockgate_store::recovery::MasterConnection;
 use lockgate_store::{ErrorKind, StoreError};
 use lockgate_upstream::epoch::{MasterIdentity, StartWait};
 use lockgate_upstream::lock_masters::LockMaster;

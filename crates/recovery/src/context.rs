@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockgate_core::reclaim::{Roster, Unprotected};
+use lockgate_core::recovery::{Roster, Unprotected};
 use lockgate_locks::holds::KeepaliveRegistry;
 use lockgate_node::Node;
 use lockgate_node::peers::RPC_TIMEOUT;
@@ -17,7 +17,7 @@ use crate::messages::RecoveryPeers;
 use crate::register::registrars::Registrars;
 use crate::status::RecoveryState;
 
-/// A dead peer that stays silent for this long, and for the grace period, is taken to have ended.
+/// A dead peer that stays silent for this long, and for `failover.grace`, is taken to have ended.
 const GONE_AFTER_MS: u64 = 30_000;
 const DISCOVERY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use lockgate_core::reclaim::LeaseCopy;
+use lockgate_core::recovery::LeaseCopy;
 use lockgate_node::peers::{RpcOrigin, RpcRequest};
 use lockgate_store::GrantGate;
 use lockgate_upstream::router::Router;

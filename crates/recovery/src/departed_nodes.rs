@@ -1,16 +1,19 @@
 //! Finds the indexes and lease counts that departed nodes have left in the rosters. Takes the indexes over, and reports those nodes' leases
 //! as unprotected until then.
+//!
+//! There is no such count behind a sharded endpoint. It can vanish at a second failover, and after a rollback to data from before two
+//! restarts it can include a node that stopped in an orderly way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::reclaim::{HeldLeases, LeaseCount, Roster};
+use lockgate_core::recovery::{HeldLeases, LeaseCount, Roster};
 use lockgate_node::Node;
 use lockgate_node::peers::run_name;
 use lockgate_store::StoreError;
-use lockgate_store::reclaim::read_roster;
+use lockgate_store::recovery::read_roster;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lockgate_core::domain::{FastMap, MonotonicTime};
-use lockgate_core::reclaim::{
+use lockgate_core::recovery::{
     CounterId, Cutoffs, DIGEST_BYTES, ExcludedSlots, Phase, Roster, RoundTrip, SlotSet, Trust,
 };
 use lockgate_node::Node;
@@ -343,7 +343,7 @@ impl<'a> EpochRound<'a> {
             let duration_ms = duration_us / 1000;
             tracing::info!(master = %upstream, restored, removed, conflicts, ?silent, duration_ms, "recovered the locks on a new master");
             let silent_nodes = silent.len() as u64;
-            let event = SystemEvent::Reclaimed { upstream, restored, removed, conflicts, silent_nodes, duration_ms };
+            let event = SystemEvent::Recovered { upstream, restored, removed, conflicts, silent_nodes, duration_ms };
             self.recovery.node.events.emit_system_event(&event, clock.steady_unix_ms());
         }
     }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use lockgate_core::reclaim::SlotSet;
-use lockgate_store::reclaim::{delete_roster, read_roster};
+use lockgate_core::recovery::SlotSet;
+use lockgate_store::recovery::{delete_roster, read_roster};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::lock_masters::KeyRange;
 use lockgate_upstream::router::Router;

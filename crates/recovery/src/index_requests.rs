@@ -1,6 +1,6 @@
 //! Passes the requests of other tasks to the writer of this node's lease indexes, and its status back to them.
 
-use lockgate_core::reclaim::{IndexDetail, IndexManifest};
+use lockgate_core::recovery::{IndexDetail, IndexManifest};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::ordered_watch as watch;
 

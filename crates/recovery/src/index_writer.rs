@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use lockgate_core::reclaim::{INDEXING_AGE_MS, IndexDetail, SlotSet};
+use lockgate_core::recovery::{INDEXING_AGE_MS, IndexDetail, SlotSet};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::{Epoch, EpochGate};
 use lockgate_upstream::lock_masters::LockMaster;

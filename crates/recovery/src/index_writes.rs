@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::{ChunkWriter, EncodedChunk, IndexDetail, IndexManifest, STORED_CHUNKS_MAX, SlotSet};
+use lockgate_core::recovery::{ChunkWriter, EncodedChunk, IndexDetail, IndexManifest, STORED_CHUNKS_MAX, SlotSet};
 use lockgate_store::StoreError;
-use lockgate_store::reclaim::{IndexStore, MasterConnection};
+use lockgate_store::recovery::{IndexStore, MasterConnection};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::reclaim::{HeldLeases, LeaseCount, LeaseTotals, remembered_until};
+use lockgate_core::recovery::{HeldLeases, LeaseCount, LeaseTotals, remembered_until};
 use lockgate_node::Node;
 use lockgate_store::KeyLayout;
 use lockgate_upstream::router::Router;

@@ -5,7 +5,7 @@
 //!
 //! It promises that no lock is granted on a new master until every node has restored its leases there, or has been silent for the grace
 //! period. The record of each lease, and the gate that holds lock scripts back, are in `lockgate_store` and `lockgate_upstream`, because they
-//! must see every script. `docs/contributing/internals/reclaim.md` describes the protocol.
+//! must see every script. `docs/contributing/internals/recovery.md` describes the protocol.
 
 mod assembly;
 mod cold_start;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lockgate_core::domain::LockKey;
-use lockgate_core::reclaim::SlotSet;
+use lockgate_core::recovery::SlotSet;
 use lockgate_locks::holds::Holds;
 use lockgate_node::Node;
 use lockgate_store::Store;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockgate_config::url::Address;
-use lockgate_store::reclaim::MasterConnection;
+use lockgate_store::recovery::MasterConnection;
 use lockgate_store::{READONLY_ERROR, StoreError, companion};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::cluster::slot::Slot;
@@ -294,7 +294,7 @@ impl<'a> MasterMonitor<'a> {
         match refusal.filter(|_| self.recovery.node.compatibility.is_compatible()) {
             Some(error) if is_news => tracing::warn!(
                 master = %self.address, %error,
-                "a failover can lose locks, because the upstream refuses a command of reclaim; see docs/deploy/permissions.md"
+                "a failover can lose locks, because the upstream refuses a command of a recovery; see docs/deploy/permissions.md"
             ),
             _ => {}
         }

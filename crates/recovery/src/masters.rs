@@ -70,7 +70,7 @@ async fn run_monitors(recovery: &Arc<RecoveryContext>, router: &Rc<Router>) {
                 let follow = async move || {
                     MasterMonitor::new(&recovery, &router, &gate, &address, knows_first_masters).run().await
                 };
-                tasks.spawn_local(restart_on_panic("reclaim", follow))
+                tasks.spawn_local(restart_on_panic("recovery", follow))
             });
         }
         knows_first_masters |= masters.first().is_some_and(|master| master.keys.is_from_complete_map());

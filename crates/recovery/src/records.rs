@@ -1,7 +1,7 @@
 //! Queries all of this node's ledgers about some slots.
 
 use lockgate_core::domain::FastMap;
-use lockgate_core::reclaim::{CounterId, Cutoffs, Digest};
+use lockgate_core::recovery::{CounterId, Cutoffs, Digest};
 use lockgate_store::LeaseRegistry;
 use lockgate_upstream::cluster::slot::Slot;
 

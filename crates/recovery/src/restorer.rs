@@ -1,15 +1,19 @@
 //! Restores this node's records in one round: compares them with the digests, runs the steps for them, and counts the outcomes.
+//!
+//! A lock that the master refuses, or whose key keeps changing, is reported like a conflict. So is another owner's earlier hold that a late
+//! node finds, because that owner may be using it again. A direct client's lock that is replaced counts only if the master had started
+//! empty.
 
 use std::collections::VecDeque;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::reclaim::{
+use lockgate_core::recovery::{
     Cutoffs, Digest, DigestSet, ExcludedSlots, Ledger, LostLease, RecoveryStep, ReleasedTokens, Resolution, Roster,
     Snapshot, Trust, WritePhase,
 };
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_store::StoreError;
-use lockgate_store::reclaim::StepOutcome;
+use lockgate_store::recovery::StepOutcome;
 use lockgate_upstream::cluster::slot::Slot;
 use parking_lot::Mutex;
 

@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::reclaim::register::has_active_grantor;
-use lockgate_core::reclaim::{Phase, Roster};
+use lockgate_core::recovery::register::has_active_grantor;
+use lockgate_core::recovery::{Phase, Roster};
 use lockgate_node::Node;
-use lockgate_store::reclaim::{read_roster, read_slot_roster};
+use lockgate_store::recovery::{read_roster, read_slot_roster};
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
@@ -21,7 +21,7 @@ const POLL_INTERVAL_MIN_MS: u64 = 20;
 const POLL_INTERVAL_MAX_MS: u64 = 250;
 /// A master that hangs does not delay the polls of the others for longer than this many intervals.
 const READ_TIMEOUT_INTERVALS: u32 = 4;
-/// A node that no roster has listed for this many grace periods has stopped.
+/// A node that no roster has listed for this many times `failover.grace` has stopped.
 const LEFT_AFTER_GRACES: u64 = 2;
 
 fn poll_interval_ms(recovery: &RecoveryContext) -> u64 {

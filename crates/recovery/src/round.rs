@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::{Digest, DigestSet, ExcludedSlots, Roster, RoundTrip, Trust, WritePhase, encode_digests};
+use lockgate_core::recovery::{Digest, DigestSet, ExcludedSlots, Roster, RoundTrip, Trust, WritePhase, encode_digests};
 use lockgate_store::StoreError;
-use lockgate_store::reclaim::DigestsChange;
+use lockgate_store::recovery::DigestsChange;
 
 use crate::connections::Connections;
 use crate::context::RecoveryContext;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use lockgate_config::url::Address;
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::{CounterId, Cutoffs, ExcludedSlots, MissedRound, Roster, SlotScope, Trust};
+use lockgate_core::recovery::{CounterId, Cutoffs, ExcludedSlots, MissedRound, Roster, SlotScope, Trust};
 use lockgate_node::Node;
 use lockgate_store::StoreError;
-use lockgate_store::reclaim::MasterConnection;
+use lockgate_store::recovery::MasterConnection;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::cluster::state::ClusterState;
 use lockgate_upstream::epoch::{Epoch, EpochGate, Version};
@@ -28,10 +28,10 @@ use crate::round::{RoundDriver, RoundRunner};
 use crate::status::RecoveryTotals;
 
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(2);
-/// The pause doubles up to this fraction of the grace period. Other nodes may be waiting for this one in a round that it has dropped out
+/// The pause doubles up to this fraction of `failover.grace`. Other nodes may be waiting for this one in a round that it has dropped out
 /// of.
 const RETRIES_PER_GRACE: u64 = 6;
-/// The roster expires after this many grace periods without an update, and the connection is closed after one without a round.
+/// The roster expires after this many times `failover.grace` without an update, and the connection is closed after one without a round.
 const ROSTER_LIFETIME_GRACES: u64 = 2;
 /// Slots that stay closed for this long are logged.
 const WARN_AFTER: Duration = Duration::from_secs(1);

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::reclaim::register::Departure;
-use lockgate_core::reclaim::{HeldLeases, IndexDetail, IndexManifest, LeaseCount, Unprotected};
+use lockgate_core::recovery::register::Departure;
+use lockgate_core::recovery::{HeldLeases, IndexDetail, IndexManifest, LeaseCount, Unprotected};
 use lockgate_node::Node;
-use lockgate_store::reclaim::{Access, DigestsChange, IndexStore, MasterConnection};
+use lockgate_store::recovery::{Access, DigestsChange, IndexStore, MasterConnection};
 use lockgate_store::{StoreError, companion};
 use lockgate_upstream::cluster::state::ClusterState;
 use lockgate_upstream::epoch::{EpochGate, SlotTable};

@@ -1,4 +1,7 @@
 //! Takes over the lease indexes of another node: reads each key under a new number, and adds it to this node's own index.
+//!
+//! The index of a crashed node has no releases, so a master that goes back to earlier data can bring its ended holds back. A library lock
+//! whose indexed holder has been replaced is not taken over, and health does not count it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -6,9 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use lockgate_core::reclaim::{Chunk, IndexDetail, StoredIndex, Unprotected};
+use lockgate_core::recovery::{Chunk, IndexDetail, StoredIndex, Unprotected};
 use lockgate_node::Node;
-use lockgate_store::reclaim::{Access, IndexStore, read_roster};
+use lockgate_store::recovery::{Access, IndexStore, read_roster};
 use lockgate_store::{StoreError, companion};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::router::Router;

@@ -24,7 +24,7 @@ limits! {
     HeirJustStarted: "A stopping node passes its leases only to nodes that it has heard from.",
     NoRule: "a command on a key that matches no rule",
     KeyTakenAround: "They can therefore take a key that another client holds, and lose it again to the restored lock",
-    ReclaimOff: "or if `failover.reclaim` is `false`",
+    RecoveryOff: "or if `failover.reclaim` is `false`",
     TooLarge: "A node also cannot restore a library lock that is too large",
     NoExpiry: "that has no expiry and no rule with `reclaim = \"all\"`",
     NotKnownAsLock: "a lock that Lockgate [does not know to be one](#by-the-kind-of-lock)",

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::ledger_time::ledger_time;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::reclaim::register::{GrantorState, LeaseStep, OpenPermit, Permit};
+use lockgate_core::recovery::register::{GrantorState, LeaseStep, OpenPermit, Permit};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::ordered_watch as watch;
 

@@ -11,12 +11,12 @@ use crate::copy_progress::CopyProgress;
 use crate::error::Result;
 use crate::grant_gate::GrantGate;
 use crate::ledger_time::ledger_time;
-use crate::reclaim::HighestNumbers;
+use crate::recovery::HighestNumbers;
 use crate::roster_database::RosterDatabase;
 use lockgate_core::domain::Db;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::reclaim::register::GrantorState;
-use lockgate_core::reclaim::{
+use lockgate_core::recovery::register::GrantorState;
+use lockgate_core::recovery::{
     KeyState, KnownLock, LeaseTotals, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED,
 };
 use lockgate_upstream::call::CallError;
@@ -54,7 +54,7 @@ impl Numbering {
 /// Where and in which order a request ran.
 #[derive(Debug, Clone)]
 pub struct Receipt {
-    /// `None` without reclaim.
+    /// `None` without recovery.
     pub(crate) epoch: Option<WriteEpoch>,
     pub(crate) numbering: Numbering,
     /// The index of the call in its batch.
@@ -155,7 +155,7 @@ impl LeaseRegistry {
         &self.numbers
     }
 
-    /// The gate that lock scripts must pass; `None` without reclaim.
+    /// The gate that lock scripts must pass; `None` without recovery.
     #[inline]
     pub fn gate(&self) -> Option<&Arc<EpochGate>> {
         self.gate.as_ref()
@@ -182,7 +182,7 @@ impl LeaseRegistry {
         self.has_peers.store(has_peers, Ordering::Relaxed);
     }
 
-    /// Whether another node can have granted a lock. Without reclaim, nodes do not say whether they have.
+    /// Whether another node can have granted a lock. Without recovery, nodes do not say whether they have.
     #[inline]
     pub fn may_peers_have_locks(&self) -> bool {
         self.has_peers() || (self.gate.is_none() && self.knows_other_nodes.load(Ordering::Relaxed))
@@ -337,7 +337,7 @@ mod tests {
     #[test]
     fn reply_from_an_epoch_that_the_node_has_left_is_not_acknowledged() {
         let (leases, key) = (LeaseRegistry::new(1 << 20, 60_000, RecordRules::default()), LockKey::new(0, b"k"));
-        let gate = leases.gate().expect("reclaim is on");
+        let gate = leases.gate().expect("recovery is on");
         let epoch = gate.epoch(&Address::Tcp { host: "upstream".into(), port: 6379 }, MasterIdentity::default());
         let receipt = Receipt {
             epoch: Some(epoch.clone().into()),
@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn reply_that_was_in_flight_during_the_recovery_of_its_slot_is_not_acknowledged() {
         let leases = LeaseRegistry::new(1 << 20, 60_000, RecordRules::default());
-        let gate = leases.gate().expect("reclaim is on");
+        let gate = leases.gate().expect("recovery is on");
         let epoch = gate.epoch(&Address::Tcp { host: "upstream".into(), port: 6379 }, MasterIdentity::default());
         let slots = Arc::new(SlotGate::default());
         let admit = || Receipt {

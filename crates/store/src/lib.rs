@@ -22,7 +22,7 @@ pub mod permissions;
 pub mod plain;
 pub mod probe;
 pub mod quorum;
-pub mod reclaim;
+pub mod recovery;
 pub mod reply;
 mod roster_database;
 mod scan;
@@ -47,7 +47,7 @@ pub use roster_database::RosterDatabase;
 pub use scan::{KeyAccess, KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, scan_count};
 #[cfg(feature = "testing")]
 pub use script::inspect::{
-    batch_letters_and_lines, is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command,
+    batch_letters_and_lines, is_renew_script_call, is_restore_script_call, is_transfer_script_call, releases_in_command,
 };
 pub use scripted::store::MAX_BATCH_CALLS;
 pub use self_test::{SelfTest, SelfTestFailure};

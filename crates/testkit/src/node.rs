@@ -69,7 +69,7 @@ impl Node {
             .map_or_else(SigningKey::default, |password| SigningKey::from_secret(password.as_bytes()));
         let mut settings = LockSettings { signing_key, ..settings };
         // This router follows no epochs.
-        settings.failover.reclaims = false;
+        settings.failover.recovers = false;
         let (jobs, mut job_rx) = unbounded_channel::<Job>();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

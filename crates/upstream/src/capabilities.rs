@@ -54,7 +54,7 @@ impl Capability {
                 "sharding",
                 false,
                 "the endpoint is sharded: lock calls are not batched, and Lockgate cannot see a failover of one shard",
-                "turn on the service's cluster API and use redis-cluster://, so that each shard's locks are reclaimed",
+                "turn on the service's cluster API and use redis-cluster://, so that each shard's locks are restored",
             ),
             Capability::ScriptTime => (
                 "no_script_time",
@@ -105,7 +105,7 @@ impl Capability {
                 "run ID",
                 true,
                 "INFO reports neither a run ID nor a replication ID: Lockgate may miss a restart or a failover, and then \
-                 reclaims no lock",
+                 restores no lock",
                 "let the upstream persist every write, and fence what the locks protect",
             ),
         };

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lockgate_config::url::Address;
-use lockgate_core::reclaim::{SLOT_COUNT, SlotSet};
+use lockgate_core::recovery::{SLOT_COUNT, SlotSet};
 
 use crate::cluster::map::{SlotMap, SlotMaster};
 use crate::cluster::slot::Slot;

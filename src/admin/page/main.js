@@ -253,7 +253,7 @@ function happensBesideLocks(event) {
   }
   if (event.event === 'reclaimed') {
     const counts = `${event.restored} restored, ${event.conflicts} lost to other holders`;
-    toast(`Node ${shown(event.node)} reclaimed its locks on ${shown(event.upstream)}: ${counts}.`, event.conflicts > 0 ? 'bad' : undefined);
+    toast(`Node ${shown(event.node)} restored its locks on ${shown(event.upstream)}: ${counts}.`, event.conflicts > 0 ? 'bad' : undefined);
     // A list from before the recovery lacks the locks that it has restored.
     state.listNow?.();
     return void looksAtHealth();

@@ -1,11 +1,11 @@
-// What each kind of lock costs, on all nodes. A kind opens to its busiest keys, and a key to its history.
+// What each family of locks costs, on all nodes. A family opens to its busiest keys, and a key to its history.
 
 import * as api from './api.js';
 import { $, h, idOf, plural, shown, time } from './dom.js';
 import { put } from './panels.js';
 import { eventShown } from './timeline.js';
 
-const KINDS_SHOWN = 20;
+const FAMILIES_SHOWN = 20;
 
 const number = (count) => count.toLocaleString('en');
 
@@ -33,7 +33,7 @@ export class Profile {
   }
 
   async load(db) {
-    const path = `/api/profile?count=${KINDS_SHOWN}&by=${this.order}&db=${db}`;
+    const path = `/api/profile?count=${FAMILIES_SHOWN}&by=${this.order}&db=${db}`;
     // During an outage a request takes seconds, and a browser has few connections.
     if (this.loading === path) return;
     this.db = db;
@@ -41,39 +41,39 @@ export class Profile {
     const [{ value, reason }] = await Promise.allSettled([api.get(path)]);
     if (this.loading !== path) return;
     this.loading = null;
-    this.kinds = value;
+    this.families = value;
     this.error = reason?.message;
     this.draw();
   }
 
   draw() {
-    put($('profile-list'), [this.db, this.order, this.kinds, this.error, [...this.expanded]], () => {
-      if (!this.kinds) return h('p.bad', {}, `The profile is unknown: ${shown(this.error)}`);
-      if (!this.kinds.length) return h('p.empty', {}, 'No lock has been used in this database since the nodes started.');
+    put($('profile-list'), [this.db, this.order, this.families, this.error, [...this.expanded]], () => {
+      if (!this.families) return h('p.bad', {}, `The profile is unknown: ${shown(this.error)}`);
+      if (!this.families.length) return h('p.empty', {}, 'No lock has been used in this database since the nodes started.');
       const titles = COLUMNS.map(([title, field]) => h(this.cellKind('th', field), { scope: 'col' }, title));
-      const missing = this.kinds[0].missing_nodes;
+      const missing = this.families[0].missing_nodes;
       return [missing ? h('p.stale', {}, `The figures of ${missing.map(shown).join(', ')} are missing.`) : '', h('table.profile', {},
-        h('thead', {}, h('tr', {}, h('th', { scope: 'col' }, 'Kind'), titles)),
-        h('tbody', {}, this.kinds.map((kind) => this.rows(kind))))];
+        h('thead', {}, h('tr', {}, h('th', { scope: 'col' }, 'Family'), titles)),
+        h('tbody', {}, this.families.map((family) => this.rows(family))))];
     });
   }
 
-  rows(kind) {
-    const id = idOf(kind.pattern);
+  rows(family) {
+    const id = idOf(family.pattern);
     const isExpanded = this.expanded.has(id);
     const toggle = () => {
       if (!this.expanded.delete(id)) this.expanded.add(id);
       this.draw();
     };
-    const name = h('button.link.kind', { type: 'button', 'data-at': id, 'aria-expanded': String(isExpanded), click: toggle }, h('bdi', {}, shown(kind.pattern)));
+    const name = h('button.link.kind', { type: 'button', 'data-at': id, 'aria-expanded': String(isExpanded), click: toggle }, h('bdi', {}, shown(family.pattern)));
     return [
-      h('tr', {}, h('th', { scope: 'row' }, name, leaseWarning(kind), kind.latest_overlaps?.length && !isExpanded ? h('button.link.more', { type: 'button', click: toggle }, 'Show the overlaps') : null),
-        COLUMNS.map(([, field, format]) => h(this.cellKind('td', field), {}, format(kind[field])))),
-      isExpanded && h('tr.busiest', {}, h('td', { colspan: COLUMNS.length + 1 }, this.busiestKeys(kind), this.overlaps(kind))),
+      h('tr', {}, h('th', { scope: 'row' }, name, leaseWarning(family), family.latest_overlaps?.length && !isExpanded ? h('button.link.more', { type: 'button', click: toggle }, 'Show the overlaps') : null),
+        COLUMNS.map(([, field, format]) => h(this.cellKind('td', field), {}, format(family[field])))),
+      isExpanded && h('tr.busiest', {}, h('td', { colspan: COLUMNS.length + 1 }, this.busiestKeys(family), this.overlaps(family))),
     ];
   }
 
-  /** A phone has room only for the figure that the kinds are ranked by. */
+  /** A phone has room only for the figure that the families are ranked by. */
   cellKind(name, field) { return `${name}.number${field === this.order ? '' : '.optional'}`; }
 
   overlaps({ latest_overlaps: overlaps }) {
@@ -82,14 +82,14 @@ export class Profile {
   }
 
   busiestKeys({ hottest, hottest_grants: grants }) {
-    if (!hottest.length) return h('p.faint', {}, 'No key of this kind is known.');
+    if (!hottest.length) return h('p.faint', {}, 'No key of this family is known.');
     return h('ol.line', { 'aria-label': 'Busiest keys' }, hottest.map((key, index) => h('li', {},
       h('button.link', { type: 'button', 'data-at': `key ${idOf(key)}`, click: () => this.onOpen(key, this.db) }, h('bdi', {}, shown(key))),
       h('span.faint', {}, plural(grants[index], 'grant')))));
   }
 }
 
-/** The worst of what has happened to the kind's leases. */
+/** The worst of what has happened to the family's leases. */
 function leaseWarning({ overlaps, overruns, near_expiry: nearExpiry }) {
   const warning = (level, count, problem) => h(`p.warning.${level}`, {}, `${plural(count, 'hold')} ${problem}. Lengthen the lease or renew it.`);
   if (overlaps) return warning('bad', overlaps, 'went on beside the next holder');

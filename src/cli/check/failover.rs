@@ -5,7 +5,7 @@ use lockgate_config::Config;
 use lockgate_config::url::Upstream;
 use lockgate_core::domain::ReplicaRequirement;
 
-/// Returns `None` for a quorum, which does not reclaim.
+/// Returns `None` for a quorum, which needs no recovery.
 pub(super) fn check_failover_protection(config: &Config) -> Option<CheckFinding> {
     const TOPIC: &str = "failover";
     if matches!(config.upstream, Upstream::Quorum(_)) {
@@ -14,9 +14,9 @@ pub(super) fn check_failover_protection(config: &Config) -> Option<CheckFinding>
     if !config.failover.reclaim {
         let advice =
             "set failover.reclaim = true: a lock that the master loses in a failover or restart can be granted twice";
-        return Some(finding(Severity::Warning, TOPIC, "reclaim is off", advice));
+        return Some(finding(Severity::Warning, TOPIC, "failover.reclaim is off", advice));
     }
-    let message = "running nodes reclaim their locks";
+    let message = "running nodes restore their locks";
     let can_fail_over = matches!(config.upstream, Upstream::Sentinel(_) | Upstream::Cluster(_));
     Some(if can_fail_over && config.wait_replicas == ReplicaRequirement::NotRequired {
         let advice = "set wait_replicas to count every promotable replica: a failover can still lose the locks of a dead or \

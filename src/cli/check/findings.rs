@@ -193,16 +193,16 @@ fn check_persistence(facts: &ServerFacts) -> CheckFinding {
     const TOPIC: &str = "persistence";
     match (facts.has_aof, facts.has_rdb, facts.appendfsync.as_deref()) {
         (Some(true), _, Some("no")) => {
-            let advice = "set appendfsync everysec: a power failure can lose the writes of the last 30 seconds, and the locks among them that no running node reclaims";
+            let advice = "set appendfsync everysec: a power failure can lose the writes of the last 30 seconds, and the locks among them that no running node restores";
             finding(Warning, TOPIC, "appendonly yes, appendfsync no", advice)
         }
         (Some(true), _, _) => ok_finding(TOPIC, "appendonly yes"),
         (Some(false), Some(true), _) => {
-            let advice = "set appendonly yes: a restart loses the writes since the last snapshot, and a lock that no running node reclaims can be granted twice";
+            let advice = "set appendonly yes: a restart loses the writes since the last snapshot, and a lock that no running node restores can be granted twice";
             finding(Warning, TOPIC, "snapshots only", advice)
         }
         (Some(false), Some(false), _) => {
-            let advice = "set appendonly yes: a restart loses all data, and a lock that no running node reclaims can be granted twice";
+            let advice = "set appendonly yes: a restart loses all data, and a lock that no running node restores can be granted twice";
             finding(Warning, TOPIC, "none", advice)
         }
         _ => finding(Note, TOPIC, "not reported by the server", "make sure appendonly is yes"),

@@ -47,7 +47,7 @@ pub(super) struct Judge<'a> {
 /// The settings of a node that protects what the rules of `config` allow.
 fn protecting_settings(config: &Config) -> LockSettings {
     let mut settings = lock_settings(&Config { mode: Mode::On, ..config.clone() }, "");
-    (settings.failover.reclaims, settings.failover.is_strict, settings.master_mode) = (true, false, MasterMode::One);
+    (settings.failover.recovers, settings.failover.is_strict, settings.master_mode) = (true, false, MasterMode::One);
     settings
 }
 
@@ -84,7 +84,7 @@ impl<'a> Judge<'a> {
             _ if !group.key_type.can_be_restored() => Protection::UnsupportedType,
             _ if unprotected == 0 => self.disabling_setting().map_or(Protection::Protected, Protection::DisabledBy),
             _ if group.has_field_locks => Protection::NoKeyOfItsOwn,
-            Some(rule) if rule.barge || rule.mode != Mode::On || rule.reclaims() == RuleReclaim::None => {
+            Some(rule) if rule.barge || rule.mode != Mode::On || rule.restores() == RuleReclaim::None => {
                 Protection::TurnedOff
             }
             Some(rule) if rule.percent < 100 => Protection::Partial,

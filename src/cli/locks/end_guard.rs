@@ -12,9 +12,10 @@ pub(super) fn end_guard(node: &mut NodeLocks<'_>, is_confirmed: bool) -> CliResu
         let Some(guard) = NodeHealth::parse(&node.call(&[b"LOCK.HEALTH"])?).and_then(|health| health.guard) else {
             return print(NO_GUARD);
         };
-        let question =
-            format!("{guard}\nIf a holder of such a lock still works, the lock can get a second one. End the guard?");
-        confirm(&question, "the guard goes on")?;
+        let question = format!(
+            "{guard}\nIf a holder of such a lock still works, the lock can get a second one. End the restart guard?"
+        );
+        confirm(&question, "the restart guard goes on")?;
     }
     print(if node.call(&[b"LOCK.ENDGUARD"])? == b":0\r\n" { NO_GUARD } else { "the restart guard has ended\n" })
 }

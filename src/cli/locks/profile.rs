@@ -1,4 +1,4 @@
-//! `lockgate locks profile`: what each kind of lock costs, on all nodes.
+//! `lockgate locks profile`: what each family costs, on all nodes.
 
 use super::node::NodeLocks;
 use crate::cli::args::ProfileOrder;
@@ -12,25 +12,25 @@ use lockgate_resp::protocol::frame::{Value, decode};
 pub(super) fn print_profile(node: &mut NodeLocks<'_>, order: ProfileOrder, count: u32, as_json: bool) -> CliResult {
     let reply =
         node.call(&[b"LOCK.PROFILE", b"COUNT", count.to_string().as_bytes(), b"BY", order.name().as_bytes()])?;
-    let Ok(Value::Array(kinds)) = decode(&reply) else { return Err(fail(unexpected_reply(&reply))) };
+    let Ok(Value::Array(families)) = decode(&reply) else { return Err(fail(unexpected_reply(&reply))) };
     if as_json {
-        return print_json(kinds.iter().map(reply_to_json).collect());
+        return print_json(families.iter().map(reply_to_json).collect());
     }
-    if kinds.is_empty() {
+    if families.is_empty() {
         return print("no lock has been used in this database since the nodes started\n");
     }
-    let kinds: Vec<ProfileRow> = kinds.iter().map(ProfileRow::parse).collect();
-    let rows: Vec<Vec<String>> = kinds.iter().map(table_cells).collect();
+    let families: Vec<ProfileRow> = families.iter().map(ProfileRow::parse).collect();
+    let rows: Vec<Vec<String>> = families.iter().map(table_cells).collect();
     let figures: Vec<usize> = (1..PROFILE_HEADERS.len()).collect();
     print(&format_table(&[&PROFILE_HEADERS[..], &["BUSIEST KEY"]].concat(), &figures, &rows))?;
-    for kind in &kinds {
-        kind.warning.iter().try_for_each(|warning| print(&format!("{warning}\n")))?;
-        kind.overlaps.iter().try_for_each(|overlap| print(&format!("  {overlap}\n")))?;
+    for family in &families {
+        family.warning.iter().try_for_each(|warning| print(&format!("{warning}\n")))?;
+        family.overlaps.iter().try_for_each(|overlap| print(&format!("  {overlap}\n")))?;
     }
-    kinds[0].missing_nodes.iter().try_for_each(|note| print(&format!("{note}\n")))
+    families[0].missing_nodes.iter().try_for_each(|note| print(&format!("{note}\n")))
 }
 
-fn table_cells(kind: &ProfileRow) -> Vec<String> {
-    let busiest = kind.hottest.first().map(|(key, _)| key.clone()).unwrap_or_default();
-    kind.cells.iter().cloned().chain([busiest]).collect()
+fn table_cells(family: &ProfileRow) -> Vec<String> {
+    let busiest = family.hottest.first().map(|(key, _)| key.clone()).unwrap_or_default();
+    family.cells.iter().cloned().chain([busiest]).collect()
 }

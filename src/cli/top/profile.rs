@@ -1,4 +1,4 @@
-//! The profile in `lockgate top`: the kinds of lock, and the busiest keys of the selected one.
+//! The profile in `lockgate top`: the families, and the busiest keys of the selected one.
 
 use std::io;
 
@@ -22,7 +22,7 @@ const ALL_COLUMNS_WIDTH: u16 = 120;
 #[derive(Default)]
 pub(super) struct ProfileView {
     pub order: ProfileOrder,
-    kinds: Vec<ProfileRow>,
+    families: Vec<ProfileRow>,
     /// The node's error reply.
     error: Option<String>,
     selected_row: usize,
@@ -31,7 +31,7 @@ pub(super) struct ProfileView {
 impl ProfileView {
     pub(super) fn refresh(&mut self, client: &mut BlockingClient) -> io::Result<()> {
         let request: [&[u8]; 5] = [b"LOCK.PROFILE", b"COUNT", b"100", b"BY", self.order.name().as_bytes()];
-        (self.kinds, self.error) = fetch_list(client, &request, ProfileRow::parse)?;
+        (self.families, self.error) = fetch_list(client, &request, ProfileRow::parse)?;
         self.select(self.selected_row);
         Ok(())
     }
@@ -46,41 +46,45 @@ impl ProfileView {
     }
 
     fn select(&mut self, row: usize) {
-        self.selected_row = row.min(self.kinds.len().saturating_sub(1));
+        self.selected_row = row.min(self.families.len().saturating_sub(1));
     }
 
     pub(super) fn draw(&self, frame: &mut Frame<'_>, area: Rect) {
         let block = Block::bordered().title(format!("profile of all nodes, by {}", self.order.name()));
-        let Some(selected) = self.kinds.get(self.selected_row) else {
+        let Some(selected) = self.families.get(self.selected_row) else {
             let text =
                 self.error.as_ref().map_or("no lock has been used".to_owned(), |error| format!("unknown: {error}"));
             return frame.render_widget(Paragraph::new(text).block(block), area);
         };
-        let [kinds_area, keys_area] = Layout::vertical([Min(5), Length(8)]).areas(area);
+        let [families_area, keys_area] = Layout::vertical([Min(5), Length(8)]).areas(area);
         let is_shown = |column: &usize| area.width >= ALL_COLUMNS_WIDTH || NARROW_COLUMNS.contains(column);
         let columns: Vec<usize> = (0..PROFILE_HEADERS.len()).filter(is_shown).collect();
-        let rows = self.kinds.iter().map(|kind| {
-            let row = Row::new(columns.iter().map(|column| kind.cells[*column].as_str()));
-            if kind.warning.is_some() { row.bold() } else { row }
+        let rows = self.families.iter().map(|family| {
+            let row = Row::new(columns.iter().map(|column| family.cells[*column].as_str()));
+            if family.warning.is_some() { row.bold() } else { row }
         });
         let table = Table::new(rows, columns.iter().map(|column| if *column == 0 { Fill(1) } else { Length(9) }))
             .header(Row::new(columns.iter().map(|column| PROFILE_HEADERS[*column])).bold())
             .row_highlight_style(Style::new().reversed())
             .block(block);
-        frame.render_stateful_widget(table, kinds_area, &mut TableState::new().with_selected(Some(self.selected_row)));
+        frame.render_stateful_widget(
+            table,
+            families_area,
+            &mut TableState::new().with_selected(Some(self.selected_row)),
+        );
         draw_busiest_keys(frame, keys_area, selected);
     }
 }
 
-fn draw_busiest_keys(frame: &mut Frame<'_>, area: Rect, kind: &ProfileRow) {
-    let keys: Vec<String> = kind.hottest.iter().map(|(key, grants)| format!("{key} ({grants})")).collect();
-    let warning = kind.warning.as_deref().map(|warning| Line::from(warning).bold());
+fn draw_busiest_keys(frame: &mut Frame<'_>, area: Rect, family: &ProfileRow) {
+    let keys: Vec<String> = family.hottest.iter().map(|(key, grants)| format!("{key} ({grants})")).collect();
+    let warning = family.warning.as_deref().map(|warning| Line::from(warning).bold());
     let lines: Vec<Line<'_>> = warning
         .into_iter()
-        .chain(kind.overlaps.first().map(|overlap| Line::from(overlap.as_str())))
+        .chain(family.overlaps.first().map(|overlap| Line::from(overlap.as_str())))
         .chain([Line::from(keys.join("   "))])
         .collect();
-    let block = Block::bordered().title(format!("busiest keys of {}, with their grants", kind.cells[0]));
+    let block = Block::bordered().title(format!("busiest keys of {}, with their grants", family.cells[0]));
     frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: true }).block(block), area);
 }
 
@@ -92,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    fn kind(pattern: &'static str, key: &'static str, near_expiry: i64) -> ProfileRow {
+    fn family(pattern: &'static str, key: &'static str, near_expiry: i64) -> ProfileRow {
         ProfileRow::parse(&Value::map(vec![
             ("pattern", Value::Bulk(pattern.as_bytes())),
             ("waited", Value::Integer(61_000)),
@@ -109,9 +113,9 @@ mod tests {
     }
 
     #[test]
-    fn the_selected_kind_shows_its_busiest_keys_and_its_warning() {
-        let kinds = vec![kind("orders:*", "orders:7", 0), kind("mail:*", "mail:\x1b", 3)];
-        let mut view = ProfileView { kinds, ..ProfileView::default() };
+    fn the_selected_family_shows_its_busiest_keys_and_its_warning() {
+        let families = vec![family("orders:*", "orders:7", 0), family("mail:*", "mail:\x1b", 3)];
+        let mut view = ProfileView { families, ..ProfileView::default() };
         let first = screen(&view);
         assert!(
             ["by waited", "1m01s", "OVERLAPS", "orders:7 (2000)"].iter().all(|part| first.contains(part)),

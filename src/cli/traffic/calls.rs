@@ -10,7 +10,7 @@ use lockgate_resp::commands::lock_scripts::script_digest;
 use lockgate_resp::protocol::args::{encode_command, is_one_of};
 use lockgate_store::companion::is_reserved_key;
 use lockgate_store::forwarded::KeyChange;
-use lockgate_store::reclaim::KeyContent;
+use lockgate_store::recovery::KeyContent;
 
 use super::key_model::{KeyModel, TEXT_BYTES_MAX};
 use super::monitor_line::MonitorLine;

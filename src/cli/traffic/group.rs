@@ -39,7 +39,7 @@ pub enum KeyType {
 }
 
 impl KeyType {
-    /// Whether a node can write back a lock of this type.
+    /// Whether a node can restore a lock of this type.
     pub fn can_be_restored(self) -> bool {
         !matches!(self, KeyType::Set | KeyType::List)
     }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use lockgate_core::fair::KeyKind;
-use lockgate_core::reclaim::Snapshot;
+use lockgate_core::recovery::Snapshot;
 use lockgate_resp::protocol::args::is_one_of;
-use lockgate_store::reclaim::KeyContent;
+use lockgate_store::recovery::KeyContent;
 
 /// A longer text is cut to this length, which is still too long for a node to restore.
 pub(super) const TEXT_BYTES_MAX: usize = 2048;

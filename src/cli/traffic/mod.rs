@@ -20,7 +20,7 @@ use std::rc::Rc;
 
 use lockgate_engine::SeenCall;
 use lockgate_resp::commands::CommandTable;
-use lockgate_store::reclaim::KeyContent;
+use lockgate_store::recovery::KeyContent;
 
 pub use self::calls::Calls;
 pub use self::collections::{SYMFONY_WRITE_MEMBER, is_redisson_holder};

@@ -7,11 +7,11 @@ use crate::client::Client;
 use crate::exclusions::END_OF_LIBRARY_LOCKS;
 use crate::fixture::Fixture;
 
-/// Gives a case nodes of its own, whose profile has no kinds of other cases.
+/// Gives a case nodes of its own, whose profile has no families of other cases.
 const OWN_NODES: &str = "history.memory = '8mb'";
 
 cases! {
-    the_profile_sums_a_kind_of_lock_over_all_nodes.alone().with_config(OWN_NODES),
+    the_profile_sums_a_family_over_all_nodes.alone().with_config(OWN_NODES),
     the_profile_has_the_locks_of_libraries.alone().with_config(OWN_NODES),
     // A node judges a late call once, by what its peer says within 200 ms. Other cases must not delay that answer.
     a_late_release_while_another_holds_the_lock_is_an_overlap.alone(),
@@ -20,11 +20,11 @@ cases! {
     the_history_is_searched_by_pattern_owner_and_time,
 }
 
-/// The kind whose busiest key is `key`.
-fn kind_of(client: &mut Client, key: &str) -> Reply {
-    let kinds = client.run("LOCK.PROFILE COUNT 100 BY GRANTS");
-    let has_key = |kind: &&Reply| kind.field("hottest").items()[0] == Reply::bulk(key);
-    kinds.items().iter().find(has_key).unwrap_or_else(|| panic!("{kinds:?}")).clone()
+/// The family whose busiest key is `key`.
+fn family_of(client: &mut Client, key: &str) -> Reply {
+    let families = client.run("LOCK.PROFILE COUNT 100 BY GRANTS");
+    let has_key = |family: &&Reply| family.field("hottest").items()[0] == Reply::bulk(key);
+    families.items().iter().find(has_key).unwrap_or_else(|| panic!("{families:?}")).clone()
 }
 
 fn await_event(client: &mut Client, key: &str, name: &str) -> Reply {
@@ -38,7 +38,7 @@ fn address(client: &Client) -> Reply {
     Reply::bulk(client.local_addr().to_string())
 }
 
-fn the_profile_sums_a_kind_of_lock_over_all_nodes(fixture: &Fixture) {
+fn the_profile_sums_a_family_over_all_nodes(fixture: &Fixture) {
     let [mut ann, mut bob] = fixture.nodes().map(|node| node.client());
     for (client, key) in [(&mut ann, "order:1:pay"), (&mut bob, "order:22:pay")] {
         client.acquires(key, "first");
@@ -50,12 +50,12 @@ fn the_profile_sums_a_kind_of_lock_over_all_nodes(fixture: &Fixture) {
     ann.releases("order:22:pay", "ann");
     cat.expect_grant();
     for client in [&mut ann, &mut bob] {
-        let kind = kind_of(client, "order:22:pay");
-        assert!(kind.field("pattern").text().starts_with("order:*:pay"), "{kind:?}");
-        let counts = ["grants", "contended", "timeouts", "overruns"].map(|name| kind.field(name).int());
-        assert_eq!(counts, [4, 1, 1, 0], "{kind:?}");
-        assert!(["waited", "held", "hold_p99"].iter().all(|name| kind.field(name).int() >= 45), "{kind:?}");
-        assert_eq!(kind.field("hottest_grants").items(), [Reply::Int(3), Reply::Int(1)]);
+        let family = family_of(client, "order:22:pay");
+        assert!(family.field("pattern").text().starts_with("order:*:pay"), "{family:?}");
+        let counts = ["grants", "contended", "timeouts", "overruns"].map(|name| family.field(name).int());
+        assert_eq!(counts, [4, 1, 1, 0], "{family:?}");
+        assert!(["waited", "held", "hold_p99"].iter().all(|name| family.field(name).int() >= 45), "{family:?}");
+        assert_eq!(family.field("hottest_grants").items(), [Reply::Int(3), Reply::Int(1)]);
     }
     assert!(ann.run("LOCK.PROFILE BY COLOUR").is_error("ERR BY takes"));
 }
@@ -66,8 +66,8 @@ fn the_profile_has_the_locks_of_libraries(fixture: &Fixture) {
         assert_eq!(client.run("SET lock:7:job b NX PX 60000"), Reply::Nil);
         assert_eq!(client.run_args(&["EVAL", RELEASE_SCRIPT, "1", "lock:7:job", "a"]), Reply::Int(1));
     }
-    let kind = kind_of(&mut fixture.client(), "lock:7:job");
-    assert_eq!(["grants", "refused"].map(|name| kind.field(name).int()), [2, 2], "{kind:?}");
+    let family = family_of(&mut fixture.client(), "lock:7:job");
+    assert_eq!(["grants", "refused"].map(|name| family.field(name).int()), [2, 2], "{family:?}");
 }
 
 fn a_late_release_while_another_holds_the_lock_is_an_overlap(fixture: &Fixture) {
@@ -79,8 +79,8 @@ fn a_late_release_while_another_holds_the_lock_is_an_overlap(fixture: &Fixture) 
     let event = await_event(&mut bob, "k", "overlap");
     let fields = ["owner", "client", "other_owner", "other_client", "other_client_name"].map(|name| event.field(name));
     assert_eq!(fields, [Reply::bulk("ann"), address(&ann), Reply::bulk("bob"), address(&bob), Reply::bulk("second")]);
-    let kinds = bob.run("LOCK.PROFILE COUNT 1000 BY OVERRUNS");
-    let mut overlaps = kinds.items().iter().flat_map(|kind| kind.field("latest_overlaps").items().to_vec());
+    let families = bob.run("LOCK.PROFILE COUNT 1000 BY OVERRUNS");
+    let mut overlaps = families.items().iter().flat_map(|family| family.field("latest_overlaps").items().to_vec());
     let overlap = overlaps.find(|overlap| overlap.field("key") == Reply::bulk("k")).unwrap();
     for name in ["at", "ms", "owner", "client", "other_owner", "other_client", "other_client_name"] {
         assert_eq!(overlap.field(name), event.field(name), "{name}");

@@ -218,7 +218,7 @@ const stories = {
     await isSafe(page);
   },
 
-  /** From a kind of lock to the history of a free key, and a search that finds an overlap. */
+  /** From a family of locks to the history of a free key, and a search that finds an overlap. */
   async profile() {
     const [markup, bob] = ['<img src=x onerror="window.wasHere=1">', redis.duplicate()];
     await bob.client('SETNAME', 'shop');
@@ -237,7 +237,7 @@ const stories = {
     await inspect(page, 'overlaps');
     await page.click('.kind[aria-expanded=true]');
     await page.click('[data-by=grants]');
-    await page.until('the busiest kind is first', 'document.querySelector(".kind").textContent.startsWith("orders:")');
+    await page.until('the busiest family is first', 'document.querySelector(".kind").textContent.startsWith("orders:")');
     await page.click('.kind');
     await page.until('it opens to its keys', 'document.querySelector(".busiest li").textContent === "orders:10022 grants"');
     await page.click('.busiest .link');

@@ -1,6 +1,6 @@
 //! Restarts and failovers of the server, and which anomalies they excuse.
 //!
-//! Data that a client wrote can be lost with the server. A lock cannot, because its node writes it back. A call on a lock is therefore
+//! Data that a client wrote can be lost with the server. A lock cannot, because its node restores it. A call on a lock is therefore
 //! excused only if the server can have lost its effect, and the call bypassed Lockgate or its node *missed the recovery*:
 //!
 //! - the node was killed after the call and before the first grant on the new master, or
@@ -108,7 +108,7 @@ impl<'a> Losses<'a> {
             if loss.kind == Loss::Flushed || self.misses_recovery(loss, call) {
                 return loss.from_us;
             }
-            // The node writes the lease back, and the next fault can lose that write too.
+            // The node restores the lease, and the next fault can lose that write too.
             (written_us.1, is_confirmed) = (self.recovered_us(loss, &call.key), false);
         }
         u64::MAX
@@ -135,7 +135,7 @@ impl<'a> Losses<'a> {
         self.losses.iter().filter(loses_grant).find(|loss| self.undoes(loss, call)).map(|loss| loss.from_us)
     }
 
-    /// Returns true if the server's value of `key` may not have been reclaimed yet at some time in this interval.
+    /// Returns true if the server's value of `key` may not have been restored yet at some time in this interval.
     pub fn is_recovering(&self, key: &str, (from_us, until_us): (u64, u64)) -> bool {
         self.losses.iter().any(|loss| {
             loss.kind != Loss::Flushed && loss.from_us <= until_us && from_us <= self.recovered_us(loss, key)

@@ -215,7 +215,7 @@ pub enum Absence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Loss {
-    /// The server restarted or changed its role with all its data. The nodes cannot know that, and reclaim their leases.
+    /// The server restarted or changed its role with all its data. The nodes cannot know that, and restore their leases.
     Nothing,
     /// All data.
     Everything,

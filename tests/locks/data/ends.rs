@@ -60,7 +60,7 @@ fn every_way_to_release_is_reported_once() {
 }
 
 #[test]
-fn a_release_is_reported_without_reclaim_and_on_a_quorum() {
+fn a_release_is_reported_without_recovery_and_on_a_quorum() {
     let (server, quorum) = (RedisServer::start(), Quorum::start());
     for node in [&start_node(&server, "failover.reclaim = false\n"), &quorum.lockgate] {
         let (mut listener, mut client) = (subscribe(node), node.wire());

@@ -10,8 +10,8 @@ fn settings(sources: &SourcesBuilder) -> FailoverSettings {
 
 #[test]
 fn the_file_and_the_environment_reach_the_engine() {
-    let expected = |reclaims, grace_ms, memory_bytes| FailoverSettings {
-        reclaims,
+    let expected = |recovers, grace_ms, memory_bytes| FailoverSettings {
+        recovers,
         is_strict: false,
         grace_ms,
         cold_start_wait_ms: grace_ms,

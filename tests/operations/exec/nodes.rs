@@ -198,7 +198,7 @@ fn the_upstream_restarts_empty_before_and_after_the_job_has_moved() {
     let job = Job::start(&url(fixture.nodes[0].addr()), &[]);
     for has_moved in [false, true] {
         fixture.server.restart_empty();
-        eventually("the lock is written back", || fixture.holder("deploy"));
+        eventually("the lock is restored", || fixture.holder("deploy"));
         if !has_moved {
             fixture.nodes.remove(0).kill();
         }

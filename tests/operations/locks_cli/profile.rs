@@ -6,7 +6,7 @@ use lockgate_testkit::{Fixture, Reply, eventually};
 use serde_json::{Value, json};
 
 #[test]
-fn the_profile_ranks_the_kinds_and_names_their_busiest_keys() {
+fn the_profile_ranks_the_families_and_names_their_busiest_keys() {
     let fixture = Fixture::new();
     let mut ann = fixture.client();
     for key in ["orders:1001", "orders:1002", "orders:1002", "deploy"] {
@@ -16,10 +16,11 @@ fn the_profile_ranks_the_kinds_and_names_their_busiest_keys() {
     let profile = |flags: &[&str]| {
         stdout_of(&through(fixture.lockgate.addr(), &[&["profile", "--by", "grants"], flags].concat()))
     };
-    let kinds = eventually("the grants are counted", || {
-        Some(serde_json::from_str::<Value>(&profile(&["--json"])).unwrap()).filter(|kinds| kinds[1]["grants"] == 1)
+    let families = eventually("the grants are counted", || {
+        Some(serde_json::from_str::<Value>(&profile(&["--json"])).unwrap())
+            .filter(|families| families[1]["grants"] == 1)
     });
-    assert_eq!(kinds[0]["hottest"], json!(["orders:1002", "orders:1001"]), "{kinds}");
+    assert_eq!(families[0]["hottest"], json!(["orders:1002", "orders:1001"]), "{families}");
     let table = profile(&["--count", "1"]);
     let rows: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!((rows.len(), rows[1].len(), rows[1][1], rows[1][11]), (2, 12, "3", "orders:1002"), "{table}");

@@ -1,4 +1,4 @@
-//! The interface of shared and counted locks, freezes, history, fair rules, Terraform states and reclaim.
+//! The interface of shared and counted locks, freezes, history, fair rules, Terraform states and recovery.
 
 use super::{Facts, await_health, events, metrics, subscribe};
 use crate::builds::{Build, stop};

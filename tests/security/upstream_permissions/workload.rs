@@ -215,7 +215,7 @@ fn the_list_is_enough_for_one_server_and_its_restart(kind: ServerKind) {
     assert_nothing_was_denied(&servers);
     assert_eq!(servers[0].side_wire().run("ACL SAVE"), ok());
     servers[0].restart_empty();
-    eventually("the locks are written back", || {
+    eventually("the locks are restored", || {
         (servers[0].side_wire().run("EXISTS job:shared job:wait") == Reply::Int(2)).then_some(())
     });
     client(&nodes[0]).run("LOCK.ACQUIRE job:later ann WAIT 15000").int();

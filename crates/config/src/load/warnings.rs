@@ -98,8 +98,8 @@ fn ineffective_settings(config: &Config) -> impl Iterator<Item = (&'static str, 
         (!config.limits.proxy_protocol).then_some("limits.proxy_protocol is false; enable it, or remove this key");
     let no_ca = config.tls.client_ca.is_none().then_some("tls.client_ca is not set; set it, or remove this key");
     let no_audit = config.audit.file.is_none().then_some("audit.file is not set; set it, or remove this key");
-    let no_reclaim = match config.upstream {
-        Upstream::Quorum(_) => Some("a quorum keeps each lock on a majority and does not reclaim; remove this key"),
+    let no_recovery = match config.upstream {
+        Upstream::Quorum(_) => Some("a quorum keeps each lock on a majority and needs no recovery; remove this key"),
         _ => (!config.failover.reclaim).then_some("failover.reclaim is false; enable it, or remove this key"),
     };
     let has_own_guard = matches!(config.upstream, Upstream::Quorum(_))
@@ -108,8 +108,8 @@ fn ineffective_settings(config: &Config) -> impl Iterator<Item = (&'static str, 
         ("admin_token", no_admin),
         ("admin_benchmark", no_admin),
         ("data_dir", external),
-        ("failover.grace", no_reclaim),
-        ("failover.memory", no_reclaim),
+        ("failover.grace", no_recovery),
+        ("failover.memory", no_recovery),
         ("failover.strict", has_own_guard),
         ("deadlock.victim", no_detection),
         ("limits.proxy_trusted", no_proxy),

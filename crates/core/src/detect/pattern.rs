@@ -4,7 +4,7 @@
 use super::family::{is_lock_word, random_id_span, to_family_glob};
 
 /// This many patterns with one prefix make a wide one. It takes more if it crosses a colon or is followed by an ID, because then they may be
-/// several kinds of lock, and the prefix that of a whole application with its data.
+/// several families, and the prefix that of a whole application with its data.
 const MEMBERS_MIN: usize = 4;
 const MEMBERS_OF_BROAD_MIN: usize = 8;
 /// A prefix ends at one of a glob's first separators, and a suffix starts at one of its last.
@@ -36,7 +36,7 @@ impl Pattern {
             .then(|| Pattern { glob: [prefix, b"*", suffix].concat(), middle })
     }
 
-    /// The pattern of the first lock of a kind. A random ID makes it wide at once, because the next such ID may look like a word.
+    /// The pattern of the first lock of a family. A random ID makes it wide at once, because the next such ID may look like a word.
     pub fn of_name(name: &[u8]) -> Pattern {
         let narrow = Pattern::narrow(to_family_glob(name));
         let wide = random_id_span(name).and_then(|span| {

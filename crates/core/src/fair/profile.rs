@@ -3,7 +3,7 @@
 use super::probe::{KeyKind, KeyProbe};
 use crate::decimal::parse_decimal;
 use crate::detect::starts_with_uuid;
-use crate::reclaim::Snapshot;
+use crate::recovery::Snapshot;
 
 /// The field in which Redisson's read/write lock keeps its mode.
 const REDISSON_MODE_FIELD: &[u8] = b"mode";

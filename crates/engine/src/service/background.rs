@@ -31,7 +31,7 @@ enum Task {
     SetLocks,
     Freezes,
     Pollers,
-    Reclaim,
+    Recovery,
     LeaseChecks,
     Housekeeping,
     Deadlocks,
@@ -58,7 +58,7 @@ const TASKS: [(Task, &str); 23] = [
     (Task::SetLocks, "set locks"),
     (Task::Freezes, "freezes"),
     (Task::Pollers, "pollers"),
-    (Task::Reclaim, "reclaim"),
+    (Task::Recovery, "recovery"),
     (Task::LeaseChecks, "lease checks"),
     (Task::Housekeeping, "node housekeeping"),
     (Task::Deadlocks, "deadlock detection"),
@@ -119,7 +119,7 @@ impl LockService {
                     .await
             }
             Task::Pollers => self.libraries.fair.sweep().await,
-            Task::Reclaim => lockgate_recovery::follow_masters(&self.recovery, router).await,
+            Task::Recovery => lockgate_recovery::follow_masters(&self.recovery, router).await,
             Task::LeaseChecks => {
                 let LockService { node, locks, recovery, .. } = self;
                 lockgate_recovery::maintain_ledgers(node, &recovery.state, &locks.tables.holds, router).await
@@ -179,7 +179,7 @@ impl LockService {
             node: self.node.clone(),
             users,
             wait_queues: self.locks.tables.wait_queues.clone(),
-            reclaim: self.recovery.state.clone(),
+            recovery: self.recovery.state.clone(),
             upstream_health: self.inspection.upstream_health.clone(),
             queue_driver: self.locks.queues.queue_driver.clone(),
             fair: self.libraries.fair.clone(),

@@ -157,8 +157,8 @@ impl LockService {
     pub fn confirm_masters<'a>(&'a self, topology: &'a Topology, settings: LinkSettings) -> BoxedTask<'a> {
         let Node { clock, store, membership, master_confirmation, .. } = &*self.node;
         Box::pin(async move {
-            // Without reclaim, no peer waits for this node, so stopping would protect nothing.
-            if self.node.settings.failover.reclaims {
+            // Without recovery, no peer waits for this node, so stopping would protect nothing.
+            if self.node.settings.failover.recovers {
                 // With `failover.strict` or without channels, a node that this one has not heard of may be granting on the next master.
                 let assumes_peers = || self.node.settings.is_strict() || store.capabilities().lacks(Capability::PubSub);
                 let peers = || if assumes_peers() { Peers::Live } else { peer_state(membership, clock.now()) };

@@ -7,14 +7,14 @@ use lockgate_acl::Catalog;
 use lockgate_config::url::Address;
 use lockgate_core::domain::LockKey;
 use lockgate_core::fair::{KeyKind, KeyProbe};
-use lockgate_core::reclaim::Origin;
+use lockgate_core::recovery::Origin;
 use lockgate_libraries::detection::detect_from_waiter;
 use lockgate_libraries::forwarded::{WriteCommand, WritePlan, WriteSource};
 use lockgate_node::settings::{LockKeyRule, LockKeyRules, LockSettings, RuleEffect};
 use lockgate_resp::commands::CommandTable;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::forwarded::{DryRecorder, KeyChange};
-use lockgate_store::reclaim::KeyContent;
+use lockgate_store::recovery::KeyContent;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::epoch::MasterIdentity;
 

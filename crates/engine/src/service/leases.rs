@@ -1,4 +1,4 @@
-//! What sessions and workers contribute to reclaim.
+//! What sessions and workers contribute to a recovery.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::LockKey;
 use lockgate_recovery::OrderlyStop;
 use lockgate_store::StoreError;
-use lockgate_store::reclaim::Access;
+use lockgate_store::recovery::Access;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::epoch::{Epoch, EpochGate, WriteEpoch};
 use lockgate_upstream::router::Router;
@@ -22,7 +22,7 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl LockService {
-    /// The gate that this node's links must pass before they send lock scripts; `None` without reclaim.
+    /// The gate that this node's links must pass before they send lock scripts; `None` without recovery.
     pub fn epoch_gate(&self) -> Option<&Arc<EpochGate>> {
         self.node.store.leases().gate()
     }

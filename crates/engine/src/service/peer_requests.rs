@@ -107,7 +107,7 @@ impl LockService {
                 inspection.directory.on_clean_departure(unlisted_for_ms.0, origin.sender_id);
                 origin.acknowledge();
             }
-            R::Profile { db } => origin.respond(self.inspection.profile_query().encode_local_kinds(db)),
+            R::Profile { db } => origin.respond(self.inspection.profile_query().encode_local_families(db)),
             R::ReadHistory { key, count, until_us, since_us } => {
                 origin.respond(history.collector.encode_local_history(
                     &key,

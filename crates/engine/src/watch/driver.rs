@@ -73,7 +73,7 @@ pub struct WatchLinkDriver {
     pub node: Arc<Node>,
     pub users: WatchLinkUsers,
     pub wait_queues: Arc<WaitQueues>,
-    pub reclaim: Arc<RecoveryState>,
+    pub recovery: Arc<RecoveryState>,
     pub upstream_health: Arc<UpstreamHealth>,
     pub queue_driver: Arc<QueueDriver>,
     pub fair: Arc<FairKeys>,
@@ -309,7 +309,7 @@ impl WatchLinkDriver {
         self.users.event_publisher.report_membership_changes();
         self.users.probes.adopt_peer_fences();
         self.users.node_messages.follow_peer_detections();
-        self.reclaim.update_peer_flags();
+        self.recovery.update_peer_flags();
     }
 
     fn on_reply(&mut self, connection: &mut WatchConnection<'_>, kind: WatchReply, reply: Option<&Value<'_>>) {

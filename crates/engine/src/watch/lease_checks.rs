@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::group::is_group_marker;
-use lockgate_core::reclaim::DueCheck;
+use lockgate_core::recovery::DueCheck;
 use lockgate_libraries::detection::DetectionTable;
 use lockgate_recovery::RecoveryState;
 use lockgate_resp::protocol::frame::Value;
@@ -29,12 +29,12 @@ pub struct LeaseChecks {
     groups: GroupLeases,
     pub limit: TrackingLimit,
     store: Arc<Store>,
-    reclaim: Arc<RecoveryState>,
+    recovery: Arc<RecoveryState>,
     detection_table: Arc<DetectionTable>,
 }
 
 impl LeaseChecks {
-    pub fn new(store: Arc<Store>, reclaim: Arc<RecoveryState>, detection_table: Arc<DetectionTable>) -> Self {
+    pub fn new(store: Arc<Store>, recovery: Arc<RecoveryState>, detection_table: Arc<DetectionTable>) -> Self {
         LeaseChecks {
             keys_in_flight: 0,
             next_ledger: 0,
@@ -43,21 +43,21 @@ impl LeaseChecks {
             groups: GroupLeases::default(),
             limit: TrackingLimit::default(),
             store,
-            reclaim,
+            recovery,
             detection_table,
         }
     }
 
     pub fn has_leases(&self) -> bool {
-        self.reclaim.has_inherited_leases() || !self.checked_databases.is_empty()
+        self.recovery.has_inherited_leases() || !self.checked_databases.is_empty()
     }
 
     /// Returns the due checks, in groups that one command can read.
     pub fn take_due(&mut self) -> Vec<Vec<DueCheck>> {
         let leases = self.store.leases();
-        let reclaim = &self.reclaim;
+        let recovery = &self.recovery;
         let mut due = Vec::new();
-        let room = KEYS_IN_FLIGHT_MAX.saturating_sub(self.keys_in_flight + reclaim.inspection_count());
+        let room = KEYS_IN_FLIGHT_MAX.saturating_sub(self.keys_in_flight + recovery.inspection_count());
         if room < KEYS_PER_READ_MAX || !leases.take_check_request() {
             return Vec::new();
         }
@@ -74,7 +74,7 @@ impl LeaseChecks {
         if due.len() == room {
             leases.request_checks();
         }
-        let mut due = reclaim.screen_checks(due, now);
+        let mut due = recovery.screen_checks(due, now);
         due.extend(self.groups.take_changed().map(|key| DueCheck { key, needs_lease: false }));
         self.keys_in_flight += due.len();
         due.sort_by_key(|check| check.key.db);
@@ -126,7 +126,7 @@ impl LeaseChecks {
         };
         let is_denied = error.is_some_and(ErrorKind::is_permission_denied);
         self.may_use_mget &= checks.len() == 1 || !is_denied;
-        self.reclaim.set_denied(&checks, is_denied && checks.len() == 1);
+        self.recovery.set_denied(&checks, is_denied && checks.len() == 1);
         let now = leases.now();
         let count = checks.len();
         let mut has_change = false;
@@ -138,7 +138,7 @@ impl LeaseChecks {
             }
             let value = value.map(|value| if let Value::Bulk(value) = value { Some(*value) } else { None });
             if value == Some(None) {
-                self.reclaim.on_leased_key_absent(now);
+                self.recovery.on_leased_key_absent(now);
             }
             // A marker agrees with no lease, so each check of a shared or counted hold, or of a hash or sorted set, leads to an inspection.
             let disagrees = value.is_some_and(|value| !ledger.agrees_with(&key, value));
@@ -149,7 +149,7 @@ impl LeaseChecks {
                 self.groups.on_read(&key, value.flatten(), |hold_key| leases.ledger(hold_key).has_lease(hold_key));
             outdated.iter().for_each(|hold_key| self.store.leases().request_check(hold_key));
             if needs_lease || disagrees {
-                self.reclaim.request_checks_of([key]);
+                self.recovery.request_checks_of([key]);
             }
         }
         if is_tracked {

@@ -1,7 +1,7 @@
 //! The reply tags and retry delays that all users of the watch link share.
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime};
-use lockgate_core::reclaim::DueCheck;
+use lockgate_core::recovery::DueCheck;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::link::watch::WatchLink;
 

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use lockgate_core::domain::{Db, LockKey};
-use lockgate_core::reclaim::DueCheck;
+use lockgate_core::recovery::DueCheck;
 use lockgate_core::value::LockValue;
 use lockgate_locks::deadlock::DeadlockDetector;
 use lockgate_locks::logic::queue::Event;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
 use lockgate_core::domain::{Db, LockKey};
-use lockgate_core::reclaim::Unprotected;
+use lockgate_core::recovery::Unprotected;
 use lockgate_core::text::escape;
 use lockgate_health::{
     GuardProblems, Health, HealthProber, HealthReason, HealthReport, MultiMasterMode, ProbedMasters, QuorumVoteProblem,
@@ -43,7 +43,7 @@ pub struct UpstreamHealth {
     probed_masters: ProbedMasters,
     permissions: PermissionCheck,
     master_confirmation: Arc<MasterConfirmation>,
-    reclaim: Arc<RecoveryState>,
+    recovery: Arc<RecoveryState>,
     detection_table: Arc<DetectionTable>,
 }
 
@@ -51,7 +51,7 @@ impl UpstreamHealth {
     pub(crate) fn new(
         node: Arc<Node>,
         master_confirmation: Arc<MasterConfirmation>,
-        reclaim: Arc<RecoveryState>,
+        recovery: Arc<RecoveryState>,
         detection_table: Arc<DetectionTable>,
     ) -> Self {
         UpstreamHealth {
@@ -60,7 +60,7 @@ impl UpstreamHealth {
             probed_masters: ProbedMasters::default(),
             permissions: PermissionCheck::default(),
             master_confirmation,
-            reclaim,
+            recovery,
             detection_table,
         }
     }
@@ -76,7 +76,7 @@ impl UpstreamHealth {
         self.upstream_report()
             .with_confirmation(&self.master_confirmation.report())
             .with_certificate_reasons(&effective_validity_per_file(&self.monitor.certificate_validity(), now_s), now_s)
-            .with_unprotected_locks(&self.unprotected_locks(&self.reclaim.status()))
+            .with_unprotected_locks(&self.unprotected_locks(&self.recovery.status()))
             .with_missing_capabilities(&self.node.store.capabilities().missing())
             .with_permission_problem(self.permissions.problem())
             .with_node_count(node_count)
@@ -86,7 +86,7 @@ impl UpstreamHealth {
     }
 
     fn guard_problems(&self) -> Option<GuardProblems> {
-        Some(self.reclaim.guard.problems(self.node.store.leases().grant_gate()?, &self.node))
+        Some(self.recovery.guard.problems(self.node.store.leases().grant_gate()?, &self.node))
     }
 
     fn start_wait(&self) -> Option<String> {
@@ -119,7 +119,7 @@ impl UpstreamHealth {
         if self.node.events.is_audit_blocked() {
             return Some("the audit log cannot be written, and audit.on_failure refuses locks".to_owned());
         }
-        if let Some(reason) = self.reclaim.guard.hidden_failovers() {
+        if let Some(reason) = self.recovery.guard.hidden_failovers() {
             return Some(reason);
         }
         let caller = router.service_caller(router.default_db());
@@ -154,7 +154,7 @@ impl UpstreamHealth {
             uncopied: status.uncopied_locks.saturating_sub(refused),
             too_old_nodes: self.node.membership.too_old_peers(),
             of_lost_nodes: self
-                .reclaim
+                .recovery
                 .count_leases_of_lost_nodes(self.node.clock.now_unix_ms())
                 .saturating_add(unsearched_leases),
             refused: status.unprotected[Unprotected::Unreadable] + refused,

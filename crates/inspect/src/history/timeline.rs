@@ -1,5 +1,8 @@
 //! Merges the events that the nodes have recorded for one key. A hold can begin on one node and end on another, so only the merged events
 //! show whose lock a `DEL` has released, and whether a lease ended without a release.
+//!
+//! Events are ordered by their nodes' clocks. A lock that is deleted directly on Redis can appear as `expired`. While a node is silent,
+//! nothing does, because that node may have seen the release.
 
 use lockgate_core::domain::Fence;
 use lockgate_locks::holds::LEASE_END_LAG_MS;

@@ -8,7 +8,7 @@ use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::MIN_UNIQUE_SET_NX_BYTES;
-use lockgate_core::reclaim::Snapshot;
+use lockgate_core::recovery::Snapshot;
 use lockgate_core::value::LockValue;
 use lockgate_libraries::detection::DetectionTable;
 use lockgate_libraries::fair::FairTable;

@@ -1,4 +1,4 @@
-//! A histogram that is small enough to keep two for each kind of lock and to send to a peer.
+//! A histogram that is small enough to keep two for each family and to send to a peer.
 
 use std::ops::RangeInclusive;
 

@@ -1,4 +1,4 @@
-//! The keys of one kind that are granted most often.
+//! The keys of one family that are granted most often.
 //!
 //! A key's hash selects a set of four slots. If the key has a slot there, a grant adds a vote to that slot. Otherwise the grant removes a
 //! vote from the slot with the fewest, and the key takes that slot over when no vote is left. So rare keys only displace one another.
@@ -20,7 +20,7 @@ struct Slot {
     name: Option<Arc<[u8]>>,
 }
 
-/// Most kinds that are really names have one key, so the sets are allocated only for a second one.
+/// Most families that are really names have one key, so the sets are allocated only for a second one.
 #[derive(Debug, Default)]
 pub(super) struct HotKeys {
     only: Slot,

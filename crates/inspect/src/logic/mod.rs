@@ -1,9 +1,9 @@
-//! Totals for each kind of lock, for `LOCK.PROFILE`. The memory is fixed, however many names the clients use.
+//! Totals for each family, for `LOCK.PROFILE`. The memory is fixed, however many names the clients use.
 
 mod durations;
+mod families;
+mod family;
 mod hot_keys;
-mod kind;
-mod kinds;
 mod labels;
 mod pattern;
 #[cfg(test)]
@@ -11,8 +11,8 @@ mod tests;
 mod totals;
 
 pub use durations::Durations;
+pub use families::Families;
+pub use family::Family;
 pub use hot_keys::HOTTEST_MAX;
-pub use kind::Kind;
-pub use kinds::Kinds;
-pub use labels::{KindSample, LabelTotals};
-pub use totals::{Counts, KindTotals, Overlap, merge_kinds, sort_by_cost};
+pub use labels::{FamilySample, LabelTotals};
+pub use totals::{Counts, FamilyTotals, Overlap, merge_families, sort_by_cost};

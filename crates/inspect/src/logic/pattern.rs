@@ -1,4 +1,4 @@
-//! The pattern of a kind of lock, from the name of one key.
+//! The pattern of a family, from the name of one key.
 
 use lockgate_core::detect::to_family_glob;
 

@@ -4,14 +4,14 @@ use super::labels::without_names;
 use super::pattern::{pattern_of, shape_of};
 use super::*;
 
-fn grant(kinds: &mut Kinds, name: &str) {
+fn grant(families: &mut Families, name: &str) {
     let key = LockKey::new(0, name.as_bytes());
-    kinds.of_key(&key, &|_| None).record_grant(&key);
+    families.of_key(&key, &|_| None).record_grant(&key);
 }
 
-fn grants_by_pattern(kinds: &Kinds) -> Vec<(String, u64)> {
-    let kinds = merge_kinds(kinds.totals(0, &|_| None)).into_iter();
-    kinds.map(|kind| (String::from_utf8(kind.pattern).unwrap(), kind.counts.grants)).collect()
+fn grants_by_pattern(families: &Families) -> Vec<(String, u64)> {
+    let families = merge_families(families.totals(0, &|_| None)).into_iter();
+    families.map(|family| (String::from_utf8(family.pattern).unwrap(), family.counts.grants)).collect()
 }
 
 /// Letters that stand for `number`, as a user's name would.
@@ -45,15 +45,15 @@ fn a_pattern_has_no_id_and_no_address_and_a_label_no_name() {
 }
 
 #[test]
-fn a_kind_gets_its_label_from_a_rule_or_with_its_third_key_and_no_counter_decreases() {
-    let (mut kinds, mut totals) = (Kinds::default(), LabelTotals::default());
+fn a_family_gets_its_label_from_a_rule_or_with_its_third_key_and_no_counter_decreases() {
+    let (mut families, mut totals) = (Families::default(), LabelTotals::default());
     let rule_of = |name: &[u8]| match name {
         b"deploy" => Some("deploy".into()),
         _ => name.starts_with(b"shop:cart:").then(|| "shop:cart:*".into()),
     };
     let mut labels_after = |names: &[&str]| {
-        names.iter().for_each(|name| grant(&mut kinds, name));
-        let labels = totals.update(kinds.take_samples(), rule_of).iter();
+        names.iter().for_each(|name| grant(&mut families, name));
+        let labels = totals.update(families.take_samples(), rule_of).iter();
         labels.map(|(label, counts)| format!("{label}={}", counts.grants)).collect::<Vec<_>>().join(" ")
     };
     assert_eq!(labels_after(&["ann:1", "ann:1", "ann:1", "deploy", "job:1", "job:2"]), "*=6");
@@ -72,49 +72,49 @@ fn names_have_the_same_shape_only_if_they_have_the_same_pattern() {
 }
 
 #[test]
-fn the_costliest_kinds_stay_apart_among_any_number_of_names() {
-    let (mut kinds, mut labels) = (Kinds::default(), LabelTotals::default());
-    let mut grant_names = |kinds: &mut Kinds, prefix: &str| {
-        (0..10_000).for_each(|number| grant(kinds, &format!("{prefix}{}", word(number))));
-        labels.update(kinds.take_samples(), |_| None).values().map(|counts| counts.grants).sum::<u64>()
+fn the_costliest_families_stay_apart_among_any_number_of_names() {
+    let (mut families, mut labels) = (Families::default(), LabelTotals::default());
+    let mut grant_names = |families: &mut Families, prefix: &str| {
+        (0..10_000).for_each(|number| grant(families, &format!("{prefix}{}", word(number))));
+        labels.update(families.take_samples(), |_| None).values().map(|counts| counts.grants).sum::<u64>()
     };
-    grant(&mut kinds, "orders:1");
-    assert_eq!(grant_names(&mut kinds, "lock:"), 10_001);
-    grant(&mut kinds, "lock:report:1");
-    kinds.of_key(&LockKey::new(0, b"lock:report:1"), &|_| None).record_wait(900, true);
-    assert_eq!(grant_names(&mut kinds, "lock:user:"), 20_002);
-    let found = grants_by_pattern(&kinds);
+    grant(&mut families, "orders:1");
+    assert_eq!(grant_names(&mut families, "lock:"), 10_001);
+    grant(&mut families, "lock:report:1");
+    families.of_key(&LockKey::new(0, b"lock:report:1"), &|_| None).record_wait(900, true);
+    assert_eq!(grant_names(&mut families, "lock:user:"), 20_002);
+    let found = grants_by_pattern(&families);
     let grants_of = |pattern: &str| found.iter().find(|(found, _)| found == pattern).map(|(_, grants)| *grants);
     assert_eq!(["orders:*", "lock:report:*"].map(grants_of), [Some(1); 2]);
     assert!(grants_of("lock:*") > Some(19_400), "{found:?}");
-    assert_eq!(grant_names(&mut kinds, ""), 30_002);
-    let found = grants_by_pattern(&kinds);
+    assert_eq!(grant_names(&mut families, ""), 30_002);
+    let found = grants_by_pattern(&families);
     assert!(found.len() <= 512 && found.contains(&("lock:report:*".into(), 1)), "{found:?}");
     assert_eq!(found.iter().map(|(_, grants)| grants).sum::<u64>(), 30_002);
 }
 
 #[test]
-fn a_wide_family_joins_names_and_leaves_kinds_with_ids_apart() {
-    let (mut kinds, family_of) = (Kinds::default(), |_: &LockKey| Some(b"app:*".to_vec()));
-    ["app:ann", "app:bob", "app:mail:1", "app:sms:1"].iter().for_each(|name| grant(&mut kinds, name));
-    let found = merge_kinds(kinds.totals(0, &family_of));
+fn a_wide_detected_family_joins_names_and_leaves_families_with_ids_apart() {
+    let (mut families, detected_glob) = (Families::default(), |_: &LockKey| Some(b"app:*".to_vec()));
+    ["app:ann", "app:bob", "app:mail:1", "app:sms:1"].iter().for_each(|name| grant(&mut families, name));
+    let found = merge_families(families.totals(0, &detected_glob));
     assert_eq!(
-        Vec::from_iter(found.iter().map(|kind| &kind.pattern[..])),
+        Vec::from_iter(found.iter().map(|family| &family.pattern[..])),
         [&b"app:*"[..], b"app:mail:*", b"app:sms:*"]
     );
 }
 
 #[test]
 fn the_ten_busiest_of_a_million_keys_are_ranked_in_order() {
-    let mut kinds = Kinds::default();
+    let mut families = Families::default();
     for number in 0..1_000_000u64 {
-        grant(&mut kinds, &format!("job:{}", number + 100));
+        grant(&mut families, &format!("job:{}", number + 100));
         for rank in (1..=20).filter(|rank| number % (40 * rank) == *rank) {
-            grant(&mut kinds, &format!("job:{rank}"));
+            grant(&mut families, &format!("job:{rank}"));
         }
     }
-    let [kind] = &kinds.totals(0, &|_| None)[..] else { panic!("the names are of one kind") };
-    let hottest: Vec<_> = kind.keys[..HOTTEST_MAX].iter().map(|(name, _)| String::from_utf8_lossy(name)).collect();
+    let [family] = &families.totals(0, &|_| None)[..] else { panic!("the names are of one family") };
+    let hottest: Vec<_> = family.keys[..HOTTEST_MAX].iter().map(|(name, _)| String::from_utf8_lossy(name)).collect();
     assert_eq!(hottest, Vec::from_iter((1..=10).map(|rank| format!("job:{rank}"))));
 }
 

@@ -1,4 +1,4 @@
-//! The totals of a kind of lock, as they are summed over workers and nodes.
+//! The totals of a family, as they are summed over workers and nodes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ impl Counts {
         ]
     }
 
-    /// The refused attempts that were no part of a wait. A repeat can be counted under another kind if its first attempt's was summed.
+    /// The refused attempts that were no part of a wait. A repeat can be counted under another family if its first attempt's was summed.
     pub fn single_refusals(&self) -> u64 {
         self.first_refusals.saturating_sub(self.repeated_refusals)
     }
@@ -100,7 +100,7 @@ pub(super) fn keep_latest(overlaps: &mut Vec<Overlap>) {
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct KindTotals {
+pub struct FamilyTotals {
     pub db: Db,
     pub pattern: Vec<u8>,
     pub counts: Counts,
@@ -112,7 +112,7 @@ pub struct KindTotals {
     pub overlaps: Vec<Overlap>,
 }
 
-impl KindTotals {
+impl FamilyTotals {
     pub fn wait_p99_ms(&self) -> u64 {
         self.waits.p99_ms(self.counts.grants.saturating_add(self.counts.timeouts))
     }
@@ -134,11 +134,11 @@ impl KindTotals {
     }
 }
 
-/// Adds up the kinds that have the same pattern.
-pub fn merge_kinds(kinds: impl IntoIterator<Item = KindTotals>) -> Vec<KindTotals> {
+/// Adds up the families that have the same pattern.
+pub fn merge_families(families: impl IntoIterator<Item = FamilyTotals>) -> Vec<FamilyTotals> {
     let mut sums = BTreeMap::new();
-    for KindTotals { db, pattern, counts, waits, holds, keys, overlaps } in kinds {
-        let sum = sums.entry((db, pattern.clone())).or_insert(KindTotals { db, pattern, ..KindTotals::default() });
+    for FamilyTotals { db, pattern, counts, waits, holds, keys, overlaps } in families {
+        let sum = sums.entry((db, pattern.clone())).or_insert(FamilyTotals { db, pattern, ..FamilyTotals::default() });
         sum.counts.add(counts);
         sum.waits.add(&waits);
         sum.holds.add(&holds);
@@ -146,6 +146,6 @@ pub fn merge_kinds(kinds: impl IntoIterator<Item = KindTotals>) -> Vec<KindTotal
         sum.overlaps.extend(overlaps);
         keep_latest(&mut sum.overlaps);
     }
-    sums.values_mut().for_each(KindTotals::sort_keys);
+    sums.values_mut().for_each(FamilyTotals::sort_keys);
     sums.into_values().collect()
 }

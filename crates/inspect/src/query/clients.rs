@@ -1,4 +1,7 @@
 //! The fields that describe a client in replies.
+//!
+//! Only a lock's node knows its client, and for a `SET NX` lock also its time and node. They are nil if that node does not answer, or if a
+//! value of under 16 bytes was extended through another node.
 
 use lockgate_core::client::ClientLabel;
 use lockgate_node::reply::{LockReply, bulk};

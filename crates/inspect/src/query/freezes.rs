@@ -1,4 +1,6 @@
 //! `LOCK.FREEZES`. It also names the frozen keys that have waiters, because `LOCK.LIST` has only those that are held.
+//!
+//! A waiter whose key several freezes cover counts for the newest. `queues` is nil while the upstream does not answer.
 
 use futures_util::future::join_all;
 use lockgate_core::domain::{FastSet, LockKey};

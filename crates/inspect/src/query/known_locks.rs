@@ -7,7 +7,7 @@ use futures_util::future::join;
 use lockgate_core::detect::{Family, to_family_glob};
 use lockgate_core::domain::{Db, FastSet, LockKey, MonotonicTime};
 use lockgate_core::hash::stable_hash;
-use lockgate_core::reclaim::Unprotected;
+use lockgate_core::recovery::Unprotected;
 use lockgate_libraries::fair::FairTable;
 use lockgate_locks::holds::Holds;
 use lockgate_node::Node;
@@ -232,10 +232,10 @@ impl LockDirectory {
         )
     }
 
-    /// When the locks of a node that was lost `at` this time have expired or become known by an extension, which only reclaim records.
+    /// When the locks of a node that was lost `at` this time have expired or become known by an extension, which only the ledger records.
     /// Unless a limit is needed, a Terraform lock can last for any time, whatever `max_ttl` says.
     fn lease_end(&self, at: MonotonicTime) -> MonotonicTime {
-        if self.node.settings.reclaims() && self.node.settings.needs_lease_limit() {
+        if self.node.settings.recovers() && self.node.settings.needs_lease_limit() {
             at.plus_ms(self.node.settings.longest_lease_ms())
         } else {
             MonotonicTime(u64::MAX / 2)

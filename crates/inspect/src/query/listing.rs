@@ -1,5 +1,7 @@
 //! `LOCK.INFO` and `LOCK.LIST`. Reads use the client's identity, and lists are filtered by its Lockgate ACL, so a client sees only keys
 //! that it may read.
+//!
+//! On a quorum, a restricted user's list without `NOSCAN` leaves its denied reads in `ACL LOG`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
 //! `LOCK.OBSERVE`. The watch link only says when to look: each observer reads the lock itself, under its client's identity.
+//!
+//! On a quorum, an observer can see a fence that is raised a moment later.
 
 use lockgate_core::domain::LockKey;
 use lockgate_core::group::is_group_marker;

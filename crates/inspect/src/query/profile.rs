@@ -1,4 +1,4 @@
-//! `LOCK.PROFILE`: sums the kinds of lock of all nodes.
+//! `LOCK.PROFILE`: sums the families of all nodes.
 
 use std::cmp::Reverse;
 
@@ -15,12 +15,12 @@ use lockgate_upstream::call::Caller;
 use super::clients::client_fields;
 use super::name_access::check_readable;
 use super::outage::name_missing_nodes;
-use crate::logic::{Durations, HOTTEST_MAX, KindTotals, Overlap, merge_kinds, sort_by_cost};
+use crate::logic::{Durations, FamilyTotals, HOTTEST_MAX, Overlap, merge_families, sort_by_cost};
 use crate::stats::Profile;
 
 /// Pattern, counts, waits, holds, the grants of the keys, the lengths of the texts, and those texts joined. The texts are the names of the
 /// keys, and then those of each overlap: its key, its times, and the owner and client of both holders.
-const FIELDS_PER_KIND: usize = 7;
+const FIELDS_PER_FAMILY: usize = 7;
 const TEXTS_PER_OVERLAP: usize = 6;
 const DEFAULT_COUNT: u64 = 20;
 
@@ -35,11 +35,11 @@ impl ProfileQuery<'_> {
         let request = RpcRequest::Profile { db: ctx.db };
         let RpcResponses { received: responses, silent_peers: mut missing } = self.node.rpc.query_all(request).await;
         missing.extend(self.node.membership.roster().dead_peers(self.node.clock.now()).map(|(id, _)| id.clone()));
-        let remote = responses.iter().flat_map(|(_, fields)| fields.chunks(FIELDS_PER_KIND));
-        let mut kinds = merge_kinds(
+        let remote = responses.iter().flat_map(|(_, fields)| fields.chunks(FIELDS_PER_FAMILY));
+        let mut families = merge_families(
             remote.filter_map(|fields| decode(ctx.db, fields)).chain(self.profile.totals(ctx.db, self.stream)),
         );
-        kinds.sort_by_key(|KindTotals { counts, .. }| {
+        families.sort_by_key(|FamilyTotals { counts, .. }| {
             let total = match args.order {
                 ProfileOrder::Waited => counts.waited_ms,
                 ProfileOrder::Held => counts.held_us,
@@ -49,31 +49,31 @@ impl ProfileQuery<'_> {
             Reverse((total, counts.near_expiry, counts.grants))
         });
         let mut shown = Vec::new();
-        for mut kind in kinds {
+        for mut family in families {
             if shown.len() as u64 >= args.count.unwrap_or(DEFAULT_COUNT) {
                 break;
             }
-            let mut are_readable = check_readable(ctx, kind.names()).await?.into_iter();
-            kind.keys.retain(|_| are_readable.next() == Some(true));
-            kind.overlaps.retain(|_| are_readable.next() == Some(true));
-            // A pattern reveals names too, so a kind is shown only if the caller may read one of its keys.
-            shown.extend((!kind.keys.is_empty()).then(|| kind_reply(&kind)));
+            let mut are_readable = check_readable(ctx, family.names()).await?.into_iter();
+            family.keys.retain(|_| are_readable.next() == Some(true));
+            family.overlaps.retain(|_| are_readable.next() == Some(true));
+            // A pattern reveals names too, so a family is shown only if the caller may read one of its keys.
+            shown.extend((!family.keys.is_empty()).then(|| family_reply(&family)));
         }
         if shown.is_empty() && !missing.is_empty() {
-            shown.push(kind_reply(&KindTotals { pattern: b"*".to_vec(), ..KindTotals::default() }));
+            shown.push(family_reply(&FamilyTotals { pattern: b"*".to_vec(), ..FamilyTotals::default() }));
         }
-        Ok(array(shown.into_iter().map(|kind| name_missing_nodes(kind, &missing))))
+        Ok(array(shown.into_iter().map(|family| name_missing_nodes(family, &missing))))
     }
 
-    pub fn encode_local_kinds(&self, db: Db) -> RpcArgs {
-        let kinds = sort_by_cost(self.profile.totals(db, self.stream), |kind| kind.counts);
-        let size = |fields: &[Vec<u8>; FIELDS_PER_KIND]| fields.iter().map(Vec::len).sum();
-        take_up_to_bytes(kinds.into_iter().map(encode), RPC_RESPONSE_BYTES_MAX, size).flatten().collect()
+    pub fn encode_local_families(&self, db: Db) -> RpcArgs {
+        let families = sort_by_cost(self.profile.totals(db, self.stream), |family| family.counts);
+        let size = |fields: &[Vec<u8>; FIELDS_PER_FAMILY]| fields.iter().map(Vec::len).sum();
+        take_up_to_bytes(families.into_iter().map(encode), RPC_RESPONSE_BYTES_MAX, size).flatten().collect()
     }
 }
 
-fn kind_reply(kind: &KindTotals) -> LockReply {
-    let KindTotals { pattern, counts, holds, keys, .. } = kind;
+fn family_reply(family: &FamilyTotals) -> LockReply {
+    let FamilyTotals { pattern, counts, holds, keys, .. } = family;
     let hottest = || keys.iter().take(HOTTEST_MAX);
     LockReply::Map(vec![
         ("pattern", bulk(pattern)),
@@ -83,7 +83,7 @@ fn kind_reply(kind: &KindTotals) -> LockReply {
         ("waited", integer(counts.waited_ms)),
         ("held", integer(counts.held_us / 1000)),
         // A percentile is the upper end of its bucket, which a single duration can be below.
-        ("wait_p99", integer(kind.wait_p99_ms().min(counts.waited_ms))),
+        ("wait_p99", integer(family.wait_p99_ms().min(counts.waited_ms))),
         ("hold_p99", integer(holds.p99_ms(0).min(counts.held_us / 1000))),
         ("overruns", integer(counts.overruns)),
         ("overlaps", integer(counts.overlaps)),
@@ -91,7 +91,7 @@ fn kind_reply(kind: &KindTotals) -> LockReply {
         ("hottest_grants", array(hottest().map(|(_, grants)| integer(*grants)))),
         ("refused", integer(counts.single_refusals())),
         ("near_expiry", integer(counts.near_expiry)),
-        ("latest_overlaps", array(kind.overlaps.iter().map(overlap_reply))),
+        ("latest_overlaps", array(family.overlaps.iter().map(overlap_reply))),
     ])
 }
 
@@ -121,8 +121,8 @@ fn decode_numbers(text: &[u8]) -> Option<Vec<u64>> {
 }
 
 fn encode(
-    KindTotals { pattern, mut counts, waits, holds, keys, overlaps, .. }: KindTotals,
-) -> [Vec<u8>; FIELDS_PER_KIND] {
+    FamilyTotals { pattern, mut counts, waits, holds, keys, overlaps, .. }: FamilyTotals,
+) -> [Vec<u8>; FIELDS_PER_FAMILY] {
     let names = keys.iter().map(|(name, _)| name.to_vec());
     let texts = Vec::from_iter(names.chain(overlaps.into_iter().flat_map(encode_overlap)));
     [
@@ -150,15 +150,15 @@ fn decode_overlap(
     Some(Overlap { key: key.into(), at_ms, late_ms, holders })
 }
 
-fn decode(db: Db, fields: &[Vec<u8>]) -> Option<KindTotals> {
+fn decode(db: Db, fields: &[Vec<u8>]) -> Option<FamilyTotals> {
     let [pattern, counts, waits, holds, grants, lengths, texts] = fields else { return None };
     let (waits, holds) = (Durations::from_wire(decode_numbers(waits)?), Durations::from_wire(decode_numbers(holds)?));
-    let mut kind = KindTotals { db, pattern: pattern.clone(), waits, holds, ..KindTotals::default() };
-    kind.counts.fields_mut().into_iter().zip(decode_numbers(counts)?).for_each(|(field, count)| *field = count);
+    let mut family = FamilyTotals { db, pattern: pattern.clone(), waits, holds, ..FamilyTotals::default() };
+    family.counts.fields_mut().into_iter().zip(decode_numbers(counts)?).for_each(|(field, count)| *field = count);
     let mut rest = &texts[..];
     let split = |length| rest.split_off(..usize::try_from(length).ok()?);
     let texts: Vec<&[u8]> = decode_numbers(lengths)?.into_iter().map(split).collect::<Option<_>>()?;
-    kind.keys = texts.iter().map(|name| (*name).into()).zip(decode_numbers(grants)?).collect();
-    kind.overlaps = texts[kind.keys.len()..].as_chunks().0.iter().filter_map(decode_overlap).collect();
-    Some(kind)
+    family.keys = texts.iter().map(|name| (*name).into()).zip(decode_numbers(grants)?).collect();
+    family.overlaps = texts[family.keys.len()..].as_chunks().0.iter().filter_map(decode_overlap).collect();
+    Some(family)
 }

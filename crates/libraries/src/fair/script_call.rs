@@ -9,7 +9,7 @@ use lockgate_core::fair::KeyProbe;
 use lockgate_locks::call::StopWaiting;
 use lockgate_locks::context::RequestContext;
 use lockgate_store::probe::ProbeRequest;
-use lockgate_store::reclaim::Access;
+use lockgate_store::recovery::Access;
 use lockgate_store::{StoreError, plain};
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;

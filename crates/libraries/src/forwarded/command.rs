@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use lockgate_acl::{Catalog, Categories, CommandLookup};
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::fair::is_token;
-use lockgate_core::reclaim::can_identify_hold;
+use lockgate_core::recovery::can_identify_hold;
 use lockgate_node::settings::LockKeyRules;
 use lockgate_resp::commands::{CommandEntry, CommandFlags, Handling};
 use lockgate_resp::protocol::args::{args, is_one_of};

@@ -40,7 +40,7 @@ pub trait WriteSource {
 pub(super) struct WriteContext<'a, 'b> {
     pub targets: &'a EffectTargets,
     pub membership: &'a Membership,
-    pub reclaim: &'a RecoveryState,
+    pub recovery: &'a RecoveryState,
     pub source: &'a dyn WriteSource,
     pub db: Db,
     pub command: &'a WriteCommand<'b>,

@@ -22,7 +22,7 @@ pub(super) fn choose_evidence(
     let is_detected = matches!(scope, KeyScope::Detected(_));
     // Only the key's name or the form of its family's tokens tells a renewal from a write to data. Under a rule that declares all keys
     // there is neither, so a renewal counts there only once a lock has lost its node.
-    let has_orphans = || context.reclaim.may_have_orphaned_locks(targets.node.clock.now_unix_ms());
+    let has_orphans = || context.recovery.may_have_orphaned_locks(targets.node.clock.now_unix_ms());
     match taking {
         _ if rules.is_set_lock(name) && context.command.kind != WriteKind::Delete => {
             return Some(HoldEvidence::String);

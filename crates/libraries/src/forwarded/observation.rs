@@ -21,7 +21,7 @@ use lockgate_store::forwarded::{
     DryRecorder, KeyChange, KeyRead, ObservedKey, ObservedWrite, ReadReplies, WriteEffect,
 };
 use lockgate_store::probe::ProbeRequest;
-use lockgate_store::reclaim::Access;
+use lockgate_store::recovery::Access;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::epoch::WriteEpoch;

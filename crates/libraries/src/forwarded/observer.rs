@@ -32,7 +32,7 @@ pub enum WritePlan {
 /// Plans the commands of all sessions.
 pub struct WriteObserver {
     pub(crate) membership: Arc<Membership>,
-    pub(crate) reclaim: Arc<RecoveryState>,
+    pub(crate) recovery: Arc<RecoveryState>,
     pub(crate) targets: Arc<EffectTargets>,
 }
 
@@ -104,8 +104,8 @@ impl WriteObserver {
                 false => WritePlan::Forward,
             };
         }
-        let (targets, membership, reclaim) = (&*self.targets, &*self.membership, &*self.reclaim);
-        let context = WriteContext { targets, membership, reclaim, source, db, command };
+        let (targets, membership, recovery) = (&*self.targets, &*self.membership, &*self.recovery);
+        let context = WriteContext { targets, membership, recovery, source, db, command };
         let classifier = Classifier::new(context, recognize_known_script(context));
         let mut keys = Vec::new();
         for (index, name) in command.keys().enumerate() {

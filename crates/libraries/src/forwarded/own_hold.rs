@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lockgate_core::reclaim::{KnownLock, Snapshot};
+use lockgate_core::recovery::{KnownLock, Snapshot};
 use lockgate_node::hold_id::HoldId;
 
 use super::context::WriteContext;
@@ -31,7 +31,7 @@ impl OwnHold {
             (lock.value.map(Arc::<[u8]>::from), (lock.until > leases.now()).then_some(lock.number))
         };
         let lock = leases.is_in_use().then(|| leases.read_lock(key_hash, context.db, name, read)).flatten();
-        // With reclaim, any hold on another key is in the ledger.
+        // With recovery, any hold on another key is in the ledger.
         let may_have_hold =
             lock.is_some() || is_library_key || (leases.gate().is_none() && targets.holds.started_hold_count() > 0);
         let hold =

@@ -4,7 +4,7 @@ use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::LockKey;
 use lockgate_node::settings::RuleEffect;
 use lockgate_store::forwarded::{HoldEvidence, KeyRead, ObservedKey};
-use lockgate_store::reclaim::ReadForm;
+use lockgate_store::recovery::ReadForm;
 
 use super::command::{Taking, WriteKind};
 use super::context::WriteContext;

@@ -14,7 +14,7 @@ use lockgate_node::error::LockError;
 use lockgate_node::reply::{CallResult, LockReply, bulk};
 use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::protocol::unavailable::CommandOutcome;
-use lockgate_store::reclaim::Replacement;
+use lockgate_store::recovery::Replacement;
 use lockgate_upstream::call::Caller;
 
 use super::runner::SetNxCall;

@@ -1,4 +1,7 @@
 //! Runs `SET … NX`, `SETNX` and known lock scripts on lock keys through the wait queue. Falls back to the plain command if queueing fails.
+//!
+//! A `PXAT` or `EXAT` time is capped by a rule's `max_ttl` only to within the length of the wait. A waiting call gets nil at its turn if
+//! that time has passed, or if the key has got another type. In a fallback, a known lock script runs as `SET … NX`.
 
 use std::future::pending;
 use std::ops::ControlFlow;

@@ -4,6 +4,9 @@
 //!
 //! Two calls could block each other with provisional holds forever, so keys are ordered by name. A call that is blocked at a lower key than
 //! its own provisional hold yields and queues there. One that is blocked at a higher key keeps its hold and retries.
+//!
+//! A call that has all its keys but not its replicas renews them until its deadline, and cannot be cancelled. In a cluster the keys are
+//! taken slot by slot, so after a nil some can stay taken for a moment, while they are given back.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

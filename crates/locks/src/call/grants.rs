@@ -216,7 +216,7 @@ impl GrantRecorder {
         PendingGrant { grants: self, key, grant, value_spec, service_caller, granted_at, is_unreported }
     }
 
-    /// Enters a grant that was read from the key into the reclaim ledger, by renewing it. Only script replies enter the ledger, and the
+    /// Enters a grant that was read from the key into the ledger, by renewing it. Only script replies enter the ledger, and the
     /// reply with this grant was lost or is late. On a quorum, the renewal shows that the value is not one that a failed vote has left on
     /// some masters.
     pub async fn protect_observed_grant(

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use lockgate_core::domain::LockKey;
-use lockgate_core::reclaim::register::{Permit, SHORT_LEASE_MAX_MS};
+use lockgate_core::recovery::register::{Permit, SHORT_LEASE_MAX_MS};
 use lockgate_node::error::NoPermit;
 use lockgate_store::{GrantGate, LeaseRegistry};
 

@@ -5,6 +5,9 @@
 //! both runs find the cycle, all its edges existed at the same time.
 //!
 //! All nodes choose the same victim for a cycle. Only the victim's node aborts it; other nodes ask that node to verify the cycle.
+//!
+//! A search breaks one cycle of its call, so a writer that is in a cycle with each of several readers needs several. A silent node adds 200
+//! ms to each run. With `fewest_locks`, the search is repeated until each node has answered or is declared dead.
 
 use std::rc::Rc;
 use std::sync::Arc;

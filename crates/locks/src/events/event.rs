@@ -101,7 +101,7 @@ pub enum Event<'a> {
     },
     /// A hold has ended that no node has counted, because no command through a node has ended it.
     HoldEndedUnreleased {
-        kind: KindTag,
+        family: FamilyTag,
         held_us: u64,
         is_expired: bool,
     },
@@ -183,9 +183,9 @@ pub struct EndedWait<'a> {
     pub is_blocking: bool,
 }
 
-/// Stands for the kind of a lock in the record of a hold, which has no room for the name. Only the listener knows what it means.
+/// Stands for the family of a lock in the record of a hold, which has no room for the name. Only the listener knows what it means.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub struct KindTag {
+pub struct FamilyTag {
     pub db: Db,
     pub hash: u32,
 }
@@ -213,7 +213,7 @@ impl Overrun<'_> {
 pub trait Listener: Send + Sync {
     fn on_event(&self, event: &Event<'_>, at: MonotonicTime);
 
-    fn kind_of(&self, _lock: &LockKey) -> KindTag {
-        KindTag::default()
+    fn family_of(&self, _lock: &LockKey) -> FamilyTag {
+        FamilyTag::default()
     }
 }

@@ -9,7 +9,7 @@ mod tracker;
 mod wait_reports;
 mod waits;
 
-pub use event::{EndedWait, Event, KindTag, Listener, Overrun, TrackedCall, WaitingClient};
+pub use event::{EndedWait, Event, FamilyTag, Listener, Overrun, TrackedCall, WaitingClient};
 pub use hold_change::{EndCause, Ended, GrantKind, Granted, HoldChange};
 pub use stream::EventStream;
 pub use tracker::CallTracker;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_telemetry::events::LockCallOutcome;
 
-use super::event::{Event, KindTag, Listener, TrackedCall, WaitingClient};
+use super::event::{Event, FamilyTag, Listener, TrackedCall, WaitingClient};
 use super::wait_reports::WaitReport;
 use super::waits::{SilentClients, Waits};
 
@@ -26,8 +26,8 @@ impl EventStream {
     }
 
     #[inline]
-    pub fn kind_of(&self, lock: &LockKey) -> KindTag {
-        self.listener.kind_of(lock)
+    pub fn family_of(&self, lock: &LockKey) -> FamilyTag {
+        self.listener.family_of(lock)
     }
 
     #[inline]

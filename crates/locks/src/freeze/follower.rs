@@ -1,4 +1,6 @@
 //! Keeps this node's freezes in step with the stored ones and the peers'. While nothing is frozen, it reads them only on request.
+//!
+//! The copies let freezes survive a `FLUSHALL`, and reach a node that cannot read the stored ones.
 
 use std::rc::Rc;
 

@@ -57,7 +57,7 @@ impl Holds {
         events: Arc<EventHub>,
     ) -> Self {
         Holds {
-            table: HoldTable::new(stream.clone(), !settings.reclaims()),
+            table: HoldTable::new(stream.clone(), !settings.recovers()),
             by_owner: HolderIndex::default(),
             indexes_owners: AtomicBool::new(false),
             by_user: HolderIndex::default(),
@@ -132,7 +132,7 @@ impl Holds {
         let Granted { kind, client, lease_ms, tracks_connection, .. } = *granted;
         let (id, is_repeat) = (kind.id(), matches!(kind, GrantKind::Acquire { is_new: false, .. }));
         let hold =
-            NewHold { id, client, tracks_connection, lease_ms, kind: self.stream.kind_of(&key.lock()), is_repeat };
+            NewHold { id, client, tracks_connection, lease_ms, family: self.stream.family_of(&key.lock()), is_repeat };
         let is_new = self.table.record_grant(key, hold, at);
         if let Some(lease_ms) = lease_ms.filter(|_| is_repeat) {
             self.report_if_foreign_extension(key, Some(id), lease_ms, at);
@@ -219,11 +219,11 @@ impl Holds {
         self.table.take_unreleased(self.clock.now()).for_each(|hold| self.emit_unreleased(hold));
     }
 
-    fn emit_unreleased(&self, UnreleasedHold { id, kind, granted_at, ended_at, is_expired }: UnreleasedHold) {
+    fn emit_unreleased(&self, UnreleasedHold { id, family, granted_at, ended_at, is_expired }: UnreleasedHold) {
         // Otherwise a release by a library may look the same.
         if id.fence().is_some() || self.settings.observes_lease_writes() {
             let held_us = ended_at.micros_since(granted_at);
-            self.stream.emit(Event::HoldEndedUnreleased { kind, held_us, is_expired }, ended_at);
+            self.stream.emit(Event::HoldEndedUnreleased { family, held_us, is_expired }, ended_at);
         }
     }
 

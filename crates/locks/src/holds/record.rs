@@ -7,7 +7,7 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_node::hold_id::HoldId;
 use lockgate_telemetry::events::EventClient;
 
-use crate::events::KindTag;
+use crate::events::FamilyTag;
 
 /// A node counts a lease from the reply, so by its clock the lease ends this much later than on the upstream, at most.
 pub const LEASE_END_LAG_MS: u64 = 50;
@@ -32,7 +32,7 @@ pub struct NewHold<'a> {
     /// Deadlock detection needs the client's connection.
     pub tracks_connection: bool,
     pub lease_ms: Option<u64>,
-    pub kind: KindTag,
+    pub family: FamilyTag,
     /// The upstream says that the owner held the lock before.
     pub is_repeat: bool,
 }
@@ -53,7 +53,7 @@ pub struct HoldRecord {
     expires_at: Option<NonZeroU64>,
     /// The client that acquired the lock, or repeated that last.
     pub client: Arc<EventClient>,
-    pub kind: KindTag,
+    pub family: FamilyTag,
 }
 
 impl HoldRecord {
@@ -65,7 +65,7 @@ impl HoldRecord {
             granted_at_and_flags: (now.0 << FLAG_BITS) | flags,
             expires_at: hold.lease_ms.and_then(|ms| NonZeroU64::new(now.plus_ms(ms).0)),
             client: hold.client.clone(),
-            kind: hold.kind,
+            family: hold.family,
         }
     }
 

@@ -482,7 +482,7 @@ mod tests {
                 client,
                 tracks_connection: connection.is_some(),
                 lease_ms,
-                kind: Default::default(),
+                family: Default::default(),
                 is_repeat: false,
             },
             now,

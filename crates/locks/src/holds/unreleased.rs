@@ -5,7 +5,7 @@ use lockgate_core::domain::{KeyHashMap, MonotonicTime};
 use lockgate_node::hold_id::HoldId;
 
 use super::record::HoldRecord;
-use crate::events::KindTag;
+use crate::events::FamilyTag;
 
 /// It is longer than another node takes to send its notices.
 const DELAY_MS: u64 = 1500;
@@ -17,7 +17,7 @@ const HOLDS_MAX: usize = 16_384;
 #[derive(Debug, Clone, Copy)]
 pub struct UnreleasedHold {
     pub id: HoldId,
-    pub kind: KindTag,
+    pub family: FamilyTag,
     pub granted_at: MonotonicTime,
     pub ended_at: MonotonicTime,
     pub is_expired: bool,
@@ -66,8 +66,13 @@ impl UnreleasedHolds {
     pub fn note(&mut self, key_hash: u64, hold: &mut HoldRecord, is_expired: bool, now: MonotonicTime) {
         if !hold.is_noted() && !hold.is_foreign() && !hold.is_ended() && self.count < HOLDS_MAX {
             let ended_at = hold.expires_at().map_or(now, |until| until.min(now));
-            let unreleased =
-                UnreleasedHold { id: hold.id, kind: hold.kind, granted_at: hold.granted_at(), ended_at, is_expired };
+            let unreleased = UnreleasedHold {
+                id: hold.id,
+                family: hold.family,
+                granted_at: hold.granted_at(),
+                ended_at,
+                is_expired,
+            };
             self.by_key.entry(key_hash).or_default().push(unreleased);
             self.count += 1;
         }

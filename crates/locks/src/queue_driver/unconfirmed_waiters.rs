@@ -1,4 +1,7 @@
 //! Waiters whose grant is being confirmed. They are in no wait queue meanwhile, but may return to it, so `LOCK.CANCEL` must find them.
+//!
+//! While a grant is retried for `wait_replicas`, `LOCK.POSITION` shows its waiter as the holder, and `LOCK.CANCEL` still ends the wait,
+//! except in the instant of a grant. A lease of under about 2 s can expire between two tries, which gives the next waiter a turn.
 
 use std::sync::Arc;
 

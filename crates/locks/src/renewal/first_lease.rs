@@ -1,5 +1,7 @@
 //! The first lease of a renewed lock. A waiter does not know exactly when it was granted the lock, only that this was after its call began.
 //! So a call that took long renews the lease before it replies to the client.
+//!
+//! Any other counts its lease from the call, up to a quarter of it before the grant, so `lock.lost` can come that much early.
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -10,7 +10,7 @@ use lockgate_core::domain::{CallId, Db, LockKey, OwnerId, PriorityLevel};
 use lockgate_core::fair::{LockScriptShape, ScriptDigest};
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::wait::Hold;
-use lockgate_core::reclaim::LeaseCopy;
+use lockgate_core::recovery::LeaseCopy;
 
 use super::field::{Args, Field, OrEmpty, RpcArgs, encode_number, parse_number, records};
 use super::holds::{decode_holds, encode_holds};
@@ -175,7 +175,7 @@ requests! {
     "lock_names" => ListLockNames { [db: Db] cursor: u64, max: usize },
     /// Says that the sender stops and leaves no lock that its peers do not know. The response is empty.
     "leaving" => CleanDeparture { unlisted_for_ms: OrEmpty<u64> },
-    /// Asks for the peer's profile of each kind of lock.
+    /// Asks for the peer's profile of each family of locks.
     "profile" => Profile { [db: Db] },
     /// Asks for the peer's latest events of the key, up to a Unix time. From before `since_us`, only those of holds are needed. The response
     /// is empty if the peer keeps no history.

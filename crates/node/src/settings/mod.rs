@@ -17,7 +17,7 @@ use lockgate_core::detect::TokenForm;
 use lockgate_core::domain::{Db, LockKey, ReplicaRequirement, WallClock};
 use lockgate_core::locks::QueueSettings;
 use lockgate_core::locks::victim::VictimPolicy;
-use lockgate_core::reclaim::RecordRules;
+use lockgate_core::recovery::RecordRules;
 use lockgate_health as health;
 use lockgate_health::webhook::Webhook;
 use lockgate_store::{KeyLayout, LeaseRegistry};
@@ -56,8 +56,8 @@ pub enum MasterMode {
 /// How locks are protected against a master that loses writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FailoverSettings {
-    /// Whether leases are kept, and written back to a new master.
-    pub reclaims: bool,
+    /// Whether leases are kept, and restored on a new master.
+    pub recovers: bool,
     /// Whether no `LOCK.*` lock is granted where nodes that nobody knows may have had one.
     pub is_strict: bool,
     /// How long new grants wait for a silent node.
@@ -71,7 +71,7 @@ pub struct FailoverSettings {
 impl Default for FailoverSettings {
     fn default() -> Self {
         FailoverSettings {
-            reclaims: true,
+            recovers: true,
             is_strict: false,
             grace_ms: 3000,
             cold_start_wait_ms: 3000,
@@ -342,14 +342,14 @@ impl LockSettings {
         has_guard.then(|| rule.max_ttl_ms.unwrap_or_else(|| self.global_limit_ms()))
     }
 
-    /// A quorum does not reclaim: its other masters keep a lock that one of them loses.
-    pub fn reclaims(&self) -> bool {
-        self.failover.reclaims && self.master_mode == MasterMode::One
+    /// A quorum needs no recovery: its other masters keep a lock that one of them loses.
+    pub fn recovers(&self) -> bool {
+        self.failover.recovers && self.master_mode == MasterMode::One
     }
 
     /// Whether a restart guard can stop grants. The embedded server has only one node, and `failover.strict` makes it sync each write.
     pub fn has_register(&self) -> bool {
-        self.reclaims() && !self.is_upstream_embedded
+        self.recovers() && !self.is_upstream_embedded
     }
 
     pub fn is_strict(&self) -> bool {
@@ -367,7 +367,7 @@ impl LockSettings {
         token_form_of: impl Fn(&LockKey) -> Option<TokenForm> + Send + Sync + 'static,
     ) -> LeaseRegistry {
         let rules = self.lock_keys.clone();
-        let policy_of = Arc::new(move |name: &[u8]| rules.reclaim_policy(name));
+        let policy_of = Arc::new(move |name: &[u8]| rules.recovery_policy(name));
         let rules = RecordRules {
             policy_of,
             token_form_of: Arc::new(token_form_of),
@@ -377,7 +377,7 @@ impl LockSettings {
             u64::MAX => UNSEEN_RELEASE_RETENTION_MS,
             max_ms => max_ms,
         };
-        match self.reclaims() {
+        match self.recovers() {
             true => LeaseRegistry::new(self.failover.memory_bytes, retention_ms, rules),
             false => LeaseRegistry::default(),
         }

@@ -17,7 +17,7 @@ use lockgate_config::owner_pointer::owner_at;
 use lockgate_config::{Mode, RuleReclaim};
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, PriorityLevel, SetNxExpiry};
-use lockgate_core::reclaim::{KeyPolicy, Restores};
+use lockgate_core::recovery::{KeyPolicy, Restores};
 use lockgate_core::value::LockValue;
 use lockgate_resp::commands::lock_scripts::LockScripts;
 use lockgate_store::companion;
@@ -226,12 +226,12 @@ impl LockKeyRules {
     }
 
     /// A rule that declares the key goes before one that detects it.
-    fn reclaim_policy(&self, name: &[u8]) -> KeyPolicy {
+    fn recovery_policy(&self, name: &[u8]) -> KeyPolicy {
         let rule = self.declaring_rules(name).next().or_else(|| self.all_matching(name).next());
         KeyPolicy { restores: rule.map(|rule| rule.restores).unwrap_or_default(), is_set_lock: self.is_set_lock(name) }
     }
 
-    fn has_reclaim_policies(&self) -> bool {
+    fn has_recovery_policies(&self) -> bool {
         self.rules.iter().any(|rule| rule.set_acquires || rule.restores != Restores::default())
     }
 
@@ -308,7 +308,7 @@ impl LockKeyRule {
             fair_hold_ms: rule.fair.then(|| rule.fair_hold.map_or(0, ms)),
             detects: rule.detects(),
             set_acquires: rule.set_acquires,
-            restores: match rule.reclaims() {
+            restores: match rule.restores() {
                 RuleReclaim::Expiring => Restores::Expiring,
                 RuleReclaim::All => Restores::All,
                 RuleReclaim::None => Restores::None,
@@ -382,7 +382,7 @@ struct ActiveRules {
     version: AtomicU64,
     lets_set_nx_wait: AtomicBool,
     has_owner_pointers: AtomicBool,
-    has_reclaim_policies: AtomicBool,
+    has_recovery_policies: AtomicBool,
     lowest_limit_ms: AtomicU64,
 }
 
@@ -398,7 +398,7 @@ impl ReloadableRules {
         ReloadableRules(Arc::new(ActiveRules {
             lets_set_nx_wait,
             has_owner_pointers: AtomicBool::new(rules.has_owner_pointers()),
-            has_reclaim_policies: AtomicBool::new(rules.has_reclaim_policies()),
+            has_recovery_policies: AtomicBool::new(rules.has_recovery_policies()),
             lowest_limit_ms: AtomicU64::new(rules.lowest_limit_ms()),
             rules: RwLock::new(rules),
             version: AtomicU64::new(0),
@@ -437,9 +437,9 @@ impl ReloadableRules {
 
     /// Takes no lock while all rules have the default.
     #[inline]
-    pub(crate) fn reclaim_policy(&self, name: &[u8]) -> KeyPolicy {
-        let has_policies = self.0.has_reclaim_policies.load(Ordering::Relaxed);
-        if has_policies { self.read(|rules| rules.reclaim_policy(name)) } else { KeyPolicy::default() }
+    pub(crate) fn recovery_policy(&self, name: &[u8]) -> KeyPolicy {
+        let has_policies = self.0.has_recovery_policies.load(Ordering::Relaxed);
+        if has_policies { self.read(|rules| rules.recovery_policy(name)) } else { KeyPolicy::default() }
     }
 
     /// The owner that is shown for a lock with `value`.
@@ -468,7 +468,7 @@ impl ReloadableRules {
         let mut current = self.0.rules.write();
         self.0.lets_set_nx_wait.store(rules.lets_set_nx_wait(), Ordering::Relaxed);
         self.0.has_owner_pointers.store(rules.has_owner_pointers(), Ordering::Relaxed);
-        self.0.has_reclaim_policies.store(rules.has_reclaim_policies(), Ordering::Relaxed);
+        self.0.has_recovery_policies.store(rules.has_recovery_policies(), Ordering::Relaxed);
         self.0.lowest_limit_ms.store(rules.lowest_limit_ms(), Ordering::Relaxed);
         *current = rules;
         self.0.version.fetch_add(1, Ordering::Release);

@@ -1,4 +1,7 @@
 //! Serial commands: those that run alone, because Lockgate answers them itself or they need a dedicated link first.
+//!
+//! A command that Lockgate handles itself waits for the reply to a blocking command before it. A `BCAST` invalidation can come between the
+//! two replies, as if the client had waited.
 
 use std::borrow::Cow;
 use std::rc::Rc;

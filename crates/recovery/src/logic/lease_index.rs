@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::{CHUNK_BYTES, ChunkWriter, EncodedChunk, IndexManifest, LeaseTotals};
+use lockgate_core::recovery::{CHUNK_BYTES, ChunkWriter, EncodedChunk, IndexManifest, LeaseTotals};
 
 /// An index outlasts its leases by at least half of this, so a lease that is extended just before a crash is still indexed.
 const LIFETIME_MARGIN_MS: u64 = 60_000;
@@ -195,7 +195,7 @@ impl LeaseIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use lockgate_core::reclaim::HeldLeases;
+    use lockgate_core::recovery::HeldLeases;
 
     fn at(ms: u64) -> MonotonicTime {
         MonotonicTime(0).plus_ms(ms)

@@ -1,4 +1,4 @@
-//! The I/O of [the register](lockgate_core::reclaim::register). A `registrar` for each master keeps this node in that master's register.
+//! The I/O of [the register](lockgate_core::recovery::register). A `registrar` for each master keeps this node in that master's register.
 
 mod liveness_socket;
 mod registrar;
@@ -8,8 +8,8 @@ mod witnesses;
 use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::register::{CompletedRecovery, Departure, GrantorNode};
-use lockgate_core::reclaim::{Roster, SlotSet, Unprotected};
+use lockgate_core::recovery::register::{CompletedRecovery, Departure, GrantorNode};
+use lockgate_core::recovery::{Roster, SlotSet, Unprotected};
 use lockgate_node::peers::{RPC_TIMEOUT, RpcRequest, WantsResponse};
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::cluster::slot::Slot;

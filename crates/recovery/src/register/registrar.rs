@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use lockgate_config::url::Address;
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::register::{MasterClock, MasterFacts, RegistrationId};
-use lockgate_core::reclaim::{SlotPlacements, SlotSet};
+use lockgate_core::recovery::register::{MasterClock, MasterFacts, RegistrationId};
+use lockgate_core::recovery::{SlotPlacements, SlotSet};
 use lockgate_node::peers::{RpcRequest, WantsResponse};
-use lockgate_store::reclaim::{DigestsChange, MasterConnection};
+use lockgate_store::recovery::{DigestsChange, MasterConnection};
 use lockgate_store::{GrantGate, KeyLayout, StoreError};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::{Epoch, EpochGate};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::register::Departure;
+use lockgate_core::recovery::register::Departure;
 use lockgate_node::peers::{PeerRpc, RpcOrigin};
 use lockgate_node::settings::LockSettings;
 use lockgate_store::GrantGate;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lockgate_config::url::Address;
-use lockgate_core::reclaim::register::RegistrationId;
+use lockgate_core::recovery::register::RegistrationId;
 use lockgate_node::peers::{RpcOrigin, RpcRequest, WantsResponse};
 use lockgate_store::GrantGate;
 use lockgate_upstream::router::Router;

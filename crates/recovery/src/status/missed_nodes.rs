@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::{MissedRound, SlotSet};
+use lockgate_core::recovery::{MissedRound, SlotSet};
 
 /// Beyond this number, the node that was marked first is forgotten.
 const NODES_MAX: usize = 256;

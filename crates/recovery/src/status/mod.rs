@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use lockgate_core::domain::{FastSet, LockKey, MonotonicTime};
-use lockgate_core::reclaim::{DueCheck, HeldLeases, PEER_RETENTION_MS, Roster, UnprotectedCounts};
+use lockgate_core::recovery::{DueCheck, HeldLeases, PEER_RETENTION_MS, Roster, UnprotectedCounts};
 use lockgate_node::Node;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::ordered_watch as watch;
@@ -38,7 +38,7 @@ const TAKEN_OVER_NODES_MAX: usize = 256;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecoveryStatus {
     /// Leases that were restored or lengthened on a new master.
-    pub reclaimed: u64,
+    pub restored: u64,
     /// Leases that could not be restored, because the key had another holder.
     pub conflicts: u64,
     /// Recoveries that this node has completed, and their total duration.
@@ -192,7 +192,7 @@ impl RecoveryState {
 
     pub fn count_restored(&self, restored: u64, conflicts: u64) {
         let mut counters = self.counters.lock();
-        counters.reclaimed += restored;
+        counters.restored += restored;
         counters.conflicts += conflicts;
     }
 

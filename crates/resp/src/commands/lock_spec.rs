@@ -328,9 +328,9 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.profile",
         arity: -1,
-        summary: "Returns the waits, holds and overruns of each kind of lock on all nodes.",
+        summary: "Returns the waits, holds and overruns of each family of locks on all nodes.",
         since_version: "0.5.0",
-        complexity: "O(N) with N being the number of kinds",
+        complexity: "O(N) with N being the number of families",
         arguments: &[
             COUNT_ARG,
             keyword_option(

@@ -13,7 +13,7 @@ use fastrand::Rng;
 use super::server::{Server, poll_ready};
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
 use lockgate_core::locks::{RankInput, ValueSpec};
-use lockgate_core::reclaim::{KeyState, Origin, Record, RecordRules};
+use lockgate_core::recovery::{KeyState, Origin, Record, RecordRules};
 use lockgate_core::value::is_claim;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::decode;

@@ -290,7 +290,7 @@ pub fn poll_ready<T>(future: impl Future<Output = T>) -> T {
 }
 
 #[test]
-fn the_model_answers_the_commands_of_reclaim_like_a_server() {
+fn the_model_answers_the_commands_of_recovery_like_a_server() {
     let server = Server::start();
     let link = server.link();
     for line in [

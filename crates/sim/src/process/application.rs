@@ -10,7 +10,7 @@ use super::World;
 use super::faults::ms;
 use crate::redis::server::{Change, ChangeCause};
 use lockgate_resp::protocol::args::{args, encode_command};
-use lockgate_store::is_reclaim_script_call;
+use lockgate_store::is_restore_script_call;
 
 /// The prefix of the application's keys, which the checker of locks ignores.
 pub const APPLICATION_PREFIX: &str = "app:";
@@ -44,7 +44,7 @@ impl ApplicationLog {
             if matches!((change.cause, &argv[..]), (ChangeCause::Client(_), [b"EVAL" | b"EVALSHA", ..])) {
                 self.detected_tokens.extend(change.after.clone());
             }
-            return self.check_lock(change, is_reclaim_script_call(&argv));
+            return self.check_lock(change, is_restore_script_call(&argv));
         }
         if !matches!(change.cause, ChangeCause::Client(_)) {
             return Ok(());

@@ -12,7 +12,7 @@ use super::plan::PRIVATE_PREFIX;
 use super::{ROSTER_KEY, World};
 use crate::redis::data::StoredValue;
 use crate::redis::server::{Server, Snapshot, Succession};
-use lockgate_core::reclaim::Roster;
+use lockgate_core::recovery::Roster;
 
 /// How long a fault waits for the step of a recovery at which it is to occur.
 const RECOVERY_STEP_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -34,10 +34,10 @@ enum Replacement {
 }
 
 impl Replacement {
-    fn random(rng: &mut Rng, reclaims: bool) -> Self {
+    fn random(rng: &mut Rng, recovers: bool) -> Self {
         match rng.u8(..12) {
-            // Without reclaim, both masters would grant, and a lock would have no single history.
-            0..3 if reclaims => Replacement::Switchover,
+            // Without recovery, both masters would grant, and a lock would have no single history.
+            0..3 if recovers => Replacement::Switchover,
             0..6 => Replacement::Crash,
             6 => Replacement::Failback,
             7 => Replacement::Restart,
@@ -69,7 +69,7 @@ pub async fn inject_data_loss(world: &Rc<World>, rng: &mut Rng) {
     if rng.u8(..8) == 0 {
         return flush(world);
     }
-    let replacement = Replacement::random(rng, world.plan.reclaims);
+    let replacement = Replacement::random(rng, world.plan.recovers);
     let stale = snapshot(world);
     ms(replacement.random_lag_ms(rng)).await;
     let is_disturbed = rng.bool();
@@ -89,7 +89,7 @@ pub async fn inject_data_loss(world: &Rc<World>, rng: &mut Rng) {
             await_recovery_step(world, rng).await;
             // The third master may also be the first one, or one of its replicas.
             let data = [promoted, stale, last].into_iter().nth(rng.usize(..3)).unwrap_or_default();
-            replace_master(world, Replacement::random(rng, world.plan.reclaims), data, rng).await;
+            replace_master(world, Replacement::random(rng, world.plan.recovers), data, rng).await;
         }
         2 => {
             // The fence counter is lost twice in a row.

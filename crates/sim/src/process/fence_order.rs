@@ -8,7 +8,7 @@ use super::scripted::{acquire, connect, run, send_blocking, sleep_ms, with_nodes
 use super::{World, with_world};
 use lockgate_config::Config;
 
-fn without_reclaim(config: &mut Config) {
+fn without_recovery(config: &mut Config) {
     config.failover.reclaim = false;
 }
 
@@ -22,7 +22,7 @@ async fn next_fence(world: &World, node_index: usize) -> i64 {
 
 #[test]
 fn a_waiter_does_not_get_the_fence_of_its_shared_hold_that_came_back() {
-    with_nodes(1, without_reclaim, |world| async move {
+    with_nodes(1, without_recovery, |world| async move {
         let (mut ann, mut bob) = (connect(&world, 0), connect(&world, 0));
         acquire(&mut ann, "LOCK.ACQUIRE private:k ann SHARED TTL 60000").await;
         let stale = world.net.with_server(|server| server.snapshot());
@@ -66,7 +66,7 @@ async fn await_subscription(world: &World, node_index: usize) {
 /// Node 1 is cut off through one of two failovers, so its fences jump less far. A flush then removes the counter.
 #[test]
 fn a_node_reconnects_its_watch_link_to_announce_a_fence_jump() {
-    with_nodes(2, without_reclaim, |world| async move {
+    with_nodes(2, without_recovery, |world| async move {
         for node_index in 0..2 {
             world.net.set_max_latency(node_index, 0);
             next_fence(&world, node_index).await;

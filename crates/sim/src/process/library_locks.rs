@@ -1,4 +1,4 @@
-//! Scripted failovers around the commands of lock libraries: what a node must record of them, so that a recovery can redo them.
+//! Scripted failovers around the commands of lock libraries: what a node must record of them, so that a recovery can restore them.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ fn a_lock_with_an_expiry_time_is_restored_although_its_nodes_clock_was_set_forwa
 }
 
 #[test]
-fn a_release_of_a_lock_that_no_node_knows_is_redone() {
+fn a_release_of_a_lock_that_no_node_knows_is_restored() {
     with_nodes(1, with_rule, |world| async move {
         await_recovery(&world).await;
         world.run_directly(&[b"ZADD", b"private:k", b"1", TOKEN.as_bytes()]);
@@ -137,7 +137,7 @@ fn a_write_that_has_waited_through_a_failback_takes_no_number_before_the_recover
 
 /// Node 0 still lists the token as held after it has overwritten it, and has a lease on the other value.
 #[test]
-fn a_release_is_redone_although_its_node_has_an_outdated_hold_of_that_token() {
+fn a_release_is_restored_although_its_node_has_an_outdated_hold_of_that_token() {
     with_nodes(2, with_waiting_rule, |world| async move {
         acquire(&mut connect(&world, 1), "LOCK.ACQUIRE warm-up ann TTL 1").await;
         // A node reads the key before any script that it has not yet seen change a lock.

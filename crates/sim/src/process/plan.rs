@@ -134,7 +134,7 @@ pub struct Plan {
     /// Clients mostly take turns at the first key without a pause, which makes it busy.
     pub has_busy_key: bool,
     /// The setting `failover.reclaim`.
-    pub reclaims: bool,
+    pub recovers: bool,
     /// What clients append to a `SET NX` value. Lockgate takes a long value for a unique one.
     pub value_suffix: &'static str,
 }
@@ -168,7 +168,7 @@ impl Plan {
             has_frequent_reconnects: false,
             has_operations: false,
             has_busy_key: false,
-            reclaims: rng.u8(..8) > 0,
+            recovers: rng.u8(..8) > 0,
             value_suffix: if rng.bool() { ".0123456789abcdef" } else { "" },
         };
         // With users, a rule makes `c` a lock key, so any string in it counts as a lock and not as data.
@@ -279,7 +279,7 @@ impl Plan {
     pub fn config(&self, name: String) -> Config {
         let mut config = Config::default();
         config.nodes.id = Some(name);
-        config.failover.reclaim = self.reclaims;
+        config.failover.reclaim = self.recovers;
         config.deadlock.mode = self.deadlock_mode;
         config.deadlock.victim = self.victim;
         config.promote_after = (self.promote_after_ms > 0).then(|| Duration::from_millis(self.promote_after_ms));

@@ -381,10 +381,10 @@ fn fences_jump_again_if_a_new_master_lists_no_node() {
 }
 
 #[test]
-fn without_reclaim_a_hold_that_came_back_gets_a_new_fence() {
+fn without_recovery_a_hold_that_came_back_gets_a_new_fence() {
     for request in ["LOCK.ACQUIRE k ann", "LOCK.ACQUIREALL 1 k ann"] {
-        let without_reclaim = |config: &mut Config| config.failover.reclaim = false;
-        with_nodes(1, without_reclaim, |world| async move {
+        let without_recovery = |config: &mut Config| config.failover.reclaim = false;
+        with_nodes(1, without_recovery, |world| async move {
             let mut conn = connect(&world, 0);
             run(&mut conn, "LOCK.ACQUIRE k ann TTL 60000").await;
             let stale = world.net.with_server(|server| server.snapshot());
@@ -423,8 +423,8 @@ fn readers_do_not_wait_for_a_writer_whose_registration_a_failover_has_brought_ba
 #[test]
 fn a_node_trusts_only_the_fence_of_the_hold_that_it_has_granted() {
     for mode in ["", " SHARED"] {
-        let without_reclaim = |config: &mut Config| config.failover.reclaim = false;
-        with_nodes(2, without_reclaim, |world| async move {
+        let without_recovery = |config: &mut Config| config.failover.reclaim = false;
+        with_nodes(2, without_recovery, |world| async move {
             let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
             let request = format!("LOCK.ACQUIRE private:k ann TTL 60000{mode}");
             run(&mut first, &request).await;

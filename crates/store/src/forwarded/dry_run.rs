@@ -2,13 +2,13 @@
 
 use lockgate_core::domain::LockKey;
 use lockgate_core::fair::{KeyKind, KeyProbe};
-use lockgate_core::reclaim::{Origin, Snapshot, UNNUMBERED};
+use lockgate_core::recovery::{Origin, Snapshot, UNNUMBERED};
 use lockgate_upstream::epoch::WriteEpoch;
 
 use super::effect::{ObservedKey, ObservedWrite, WriteEffect};
 use super::probes::KeyRead;
 use crate::lease_registry::{LeaseRegistry, Numbering, Receipt};
-use crate::reclaim::KeyContent;
+use crate::recovery::KeyContent;
 
 /// What a key has held before and after a command.
 #[derive(Debug, Clone)]
@@ -25,7 +25,7 @@ pub struct DryRecorder {
 }
 
 impl DryRecorder {
-    /// `epoch` is `None` without reclaim.
+    /// `epoch` is `None` without recovery.
     pub fn new(epoch: Option<WriteEpoch>) -> DryRecorder {
         DryRecorder { epoch, number: UNNUMBERED }
     }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use lockgate_core::detect::{TokenForm, is_extension};
 use lockgate_core::domain::LockKey;
 use lockgate_core::fair::{KeyKind, KeyProbe, TOKEN_BYTES_MAX, is_token};
-use lockgate_core::reclaim::{KeyState, Origin, Release, Snapshot, can_identify_hold};
+use lockgate_core::recovery::{KeyState, Origin, Release, Snapshot, can_identify_hold};
 use lockgate_core::value::LockValue;
 use lockgate_upstream::epoch::WriteEpoch;
 
 use super::probes::{KeyRead, ReadReplies, token_mask};
 use crate::error::Result;
 use crate::lease_registry::{LeaseRegistry, Receipt};
-use crate::reclaim::{KeyContent, ReadForm};
+use crate::recovery::{KeyContent, ReadForm};
 
 /// If a lease has lost more than this between the reads around a command, the command may have shortened it.
 const READ_GAP_MAX_MS: u64 = 100;

@@ -24,7 +24,7 @@ pub use self::effect::{HoldEvidence, ObservedKey, ObservedWrite, WriteEffect};
 use self::probes::read_separately;
 pub use self::probes::{KeyRead, ReadReplies};
 use crate::error::{Result, StoreError};
-use crate::reclaim::{KeyReader, ReadFailure, ReadOutcome, ReadRequest, RecoveryStore, finish_reads_of, read_behind};
+use crate::recovery::{KeyReader, ReadFailure, ReadOutcome, ReadRequest, RecoveryStore, finish_reads_of, read_behind};
 use crate::reply::Reply;
 use crate::scripted::runner::ScriptRunner;
 

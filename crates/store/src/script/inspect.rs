@@ -2,7 +2,7 @@
 
 use lockgate_core::value::owner_of;
 
-use super::{BATCH, RECLAIM, RELEASE, RENEW, Script, TRANSFER};
+use super::{BATCH, RELEASE, RENEW, RESTORE, Script, TRANSFER};
 
 /// Returns the owner (`None` for `LOCK.FORCE`) and fence of each release of `key` in a release or batch command.
 pub fn releases_in_command<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, Option<u64>)> {
@@ -49,8 +49,8 @@ pub fn is_transfer_script_call(argv: &[&[u8]]) -> bool {
     is_call_of(&TRANSFER, argv)
 }
 
-pub fn is_reclaim_script_call(argv: &[&[u8]]) -> bool {
-    is_call_of(&RECLAIM, argv)
+pub fn is_restore_script_call(argv: &[&[u8]]) -> bool {
+    is_call_of(&RESTORE, argv)
 }
 
 fn is_call_of(script: &Script, argv: &[&[u8]]) -> bool {

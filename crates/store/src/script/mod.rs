@@ -139,7 +139,7 @@ script!("Removes registrations that have no waiter.", CLEAN, "clean.lua", Writes
 script!("Reads keys for the ledger.", READ, "read.lua", Reads);
 script!("Takes a number from a counter.", NUMBER, "number.lua", Reads);
 // A recovery sends these two on a connection of its own.
-script!("Redoes records.", RECLAIM, "reclaim.lua", Reads);
+script!("Restores records.", RESTORE, "restore.lua", Reads);
 #[cfg(feature = "testing")]
 script!("Changes and reads the roster.", ROSTER, "roster.lua", Reads);
 script!("Casts one master's vote in a quorum step.", BALLOT, "ballot.lua", Writes);

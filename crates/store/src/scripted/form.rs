@@ -7,11 +7,11 @@ use lockgate_upstream::epoch::WriteEpoch;
 use lockgate_upstream::link::Link;
 
 use super::runner::ScriptRunner;
-use crate::reclaim::can_read_by_commands;
+use crate::recovery::can_read_by_commands;
 use crate::transition::{BatchOperation, BatchScriptCall};
 
 pub(super) enum RequestForm {
-    /// `SET NX` commands on this link, which the numbered read follows. The epoch is `None` without reclaim.
+    /// `SET NX` commands on this link, which the numbered read follows. The epoch is `None` without recovery.
     SetCommands(Rc<Link>, Option<WriteEpoch>),
     /// The script of one operation, which also knows freezes, groups and this node's waiters.
     OwnScript,

@@ -9,7 +9,7 @@ use lockgate_core::domain::{Fence, LockKey, SetNxExpiry};
 use lockgate_core::grant::AcquireAttempt;
 use lockgate_core::group::GroupMarker;
 use lockgate_core::locks::{Grant, GrantRecipient, HandOverTask, ValueSpec};
-use lockgate_core::reclaim::{KeyState, Origin, Release, Unprotected, is_snapshot};
+use lockgate_core::recovery::{KeyState, Origin, Release, Unprotected, is_snapshot};
 use lockgate_core::value::{LockValue, mode_of, owner_of};
 
 /// Records the effects of one reply. Every method fails if the reply came from an epoch that this node has left.
@@ -185,7 +185,7 @@ mod tests {
     use lockgate_config::url::Address;
     use lockgate_core::domain::WallClock;
     use lockgate_core::grant::ScriptContext;
-    use lockgate_core::reclaim::{CounterId, Cutoffs, DigestSet, Ledger, Record, RecordRules, Trust};
+    use lockgate_core::recovery::{CounterId, Cutoffs, DigestSet, Ledger, Record, RecordRules, Trust};
     use lockgate_upstream::epoch::MasterIdentity;
 
     const FIRST_HOLD: &[u8] = b"ann\x1f10\x1f1\x1f1000\x1fa:1*0,1\x1f";

@@ -66,7 +66,7 @@ pub enum Access {
 /// A caller that is pinned to a master on which lock scripts may run.
 pub struct Admitted<C> {
     pub caller: C,
-    /// `None` without reclaim, and for an [`Access::ExistingHold`] that has not waited.
+    /// `None` without recovery, and for an [`Access::ExistingHold`] that has not waited.
     pub epoch: Option<WriteEpoch>,
     pub was_held_back: bool,
 }

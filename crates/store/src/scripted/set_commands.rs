@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::OptionFuture;
 use lockgate_core::domain::{LockKey, SetNxExpiry};
 use lockgate_core::locks::ValueSpec;
-use lockgate_core::reclaim::Origin;
+use lockgate_core::recovery::Origin;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::epoch::WriteEpoch;
@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use super::store::ScriptedStore;
 use crate::error::{Result, unexpected_reply};
 use crate::lease_registry::{Numbering, Receipt};
-use crate::reclaim::{KeyReader, ReadForm, ReadOutcome, ReadRequest, finish_reads_of, read_behind};
+use crate::recovery::{KeyReader, ReadForm, ReadOutcome, ReadRequest, finish_reads_of, read_behind};
 use crate::reply::Reply;
 use crate::transition::{BatchOperation, BatchReplies, BatchScriptCall, ScriptReply};
 

@@ -23,7 +23,7 @@ use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::HandOverTask;
 use lockgate_core::locks::ValueSpec;
 use lockgate_core::mode::HOLDERS_MAX;
-use lockgate_core::reclaim::Release;
+use lockgate_core::recovery::Release;
 use lockgate_core::value::{LockValue, mode_of, owner_of};
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::link::MovePolicy;

@@ -234,7 +234,7 @@ impl EventHub {
     /// Sends a system event to the webhook and the subscribers.
     pub fn emit_system_event(&self, system_event: &SystemEvent<'_>, at_ms: u64) {
         self.queue_for_webhook(|| Some(json::system_event_json(system_event, &self.node, at_ms)));
-        let is_outage_event = matches!(system_event, SystemEvent::Breaker { .. } | SystemEvent::Reclaimed { .. });
+        let is_outage_event = matches!(system_event, SystemEvent::Breaker { .. } | SystemEvent::Recovered { .. });
         if !self.has_subscribers() && !is_outage_event {
             return;
         }

@@ -152,7 +152,7 @@ pub fn system_event_json(system_event: &SystemEvent<'_>, node: &str, at_ms: u64)
         SystemEvent::Breaker { upstream, state, reason } => {
             ("breaker", json!({ "upstream": upstream, "state": state, "why": reason }))
         }
-        SystemEvent::Reclaimed { upstream, restored, removed, conflicts, silent_nodes, duration_ms } => {
+        SystemEvent::Recovered { upstream, restored, removed, conflicts, silent_nodes, duration_ms } => {
             let fields = json!({
                 "upstream": upstream, "restored": restored, "removed": removed, "conflicts": conflicts,
                 "silent_nodes": silent_nodes, "duration_ms": duration_ms,
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn a_recovery_is_reported_with_its_counts_and_duration() {
-        let event = SystemEvent::Reclaimed {
+        let event = SystemEvent::Recovered {
             upstream: "db:6379",
             restored: 4,
             removed: 3,

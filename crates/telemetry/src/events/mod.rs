@@ -109,9 +109,9 @@ pub enum SystemEvent<'a> {
     NodeDown { peer: &'a str },
     /// The circuit breaker of the server at `upstream` is now `closed`, `open` or `half_open`. `reason` is the server's last failure.
     Breaker { upstream: &'a str, state: &'a str, reason: &'a str },
-    /// This node has finished a recovery on the master at `upstream`. It wrote back `restored` leases, deleted `removed` values that had
+    /// This node has finished a recovery on the master at `upstream`. It restored `restored` leases, deleted `removed` values that had
     /// ended, and found another holder for `conflicts` leases. `silent_nodes` did not take part within `failover.grace`.
-    Reclaimed { upstream: &'a str, restored: u64, removed: u64, conflicts: u64, silent_nodes: u64, duration_ms: u64 },
+    Recovered { upstream: &'a str, restored: u64, removed: u64, conflicts: u64, silent_nodes: u64, duration_ms: u64 },
     /// `count` events are missing from the stream here, because they arrived faster than they could be published.
     Dropped { count: u64 },
 }

@@ -8,7 +8,7 @@ use super::slot::{SLOT_COUNT, Slot};
 use crate::reported_replicas::ReportedReplicas;
 use crate::topology::deployment::TopologyReport;
 use lockgate_config::url::Address;
-use lockgate_core::reclaim::SlotSet;
+use lockgate_core::recovery::SlotSet;
 
 /// The master to which the owner of a slot sends calls on the keys that it lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]

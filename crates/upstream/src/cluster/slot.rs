@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use crc::{CRC_16_XMODEM, Crc, Table};
 
-pub(crate) const SLOT_COUNT: usize = lockgate_core::reclaim::SLOT_COUNT as usize;
+pub(crate) const SLOT_COUNT: usize = lockgate_core::recovery::SLOT_COUNT as usize;
 
 /// Takes 16 bytes in one step, because a lock call needs its slot a dozen times.
 static KEY_HASH: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
@@ -15,7 +15,7 @@ pub struct Slot(u16);
 impl Slot {
     /// The slot of `key`, or of its hash tag if it has one.
     pub fn for_key(key: &[u8]) -> Slot {
-        Slot(KEY_HASH.checksum(hash_tag_of(key).unwrap_or(key)) % lockgate_core::reclaim::SLOT_COUNT)
+        Slot(KEY_HASH.checksum(hash_tag_of(key).unwrap_or(key)) % lockgate_core::recovery::SLOT_COUNT)
     }
 
     pub fn from_number(number: u16) -> Option<Slot> {

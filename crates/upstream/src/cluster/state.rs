@@ -32,7 +32,7 @@ pub struct ClusterState {
     pub(super) connections: ConnectionRegistry,
     /// Some worker routes a slot by a `MOVED` reply, and does so until it gets the next map.
     pub(super) has_redirects: AtomicBool,
-    /// Unset without reclaim, and no slot is ever closed then.
+    /// Unset without recovery, and no slot is ever closed then.
     pub(super) epoch_gate: OnceLock<Arc<EpochGate>>,
     pub slots: Arc<SlotGate>,
 }

@@ -1,4 +1,7 @@
 //! Says where a server is in its replication stream, and turns replication offsets into times. No I/O.
+//!
+//! What the replicas are known to have lags by up to a second, so a node that is cut off can send `lock.lost` for a lease that they do
+//! have.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,7 @@
 //! The handshake of a new upstream connection: sets its user, protocol and database, and queries its client ID and the server's identity.
+//!
+//! If the default user has a password and the URL has none, each new link of a user who may not run `INFO` or `CLIENT ID` leaves entries in
+//! the upstream's `ACL LOG`.
 
 use std::rc::Rc;
 

@@ -1,5 +1,5 @@
 //! A master's *epoch* is a period in which it cannot have lost writes. Lock scripts are sent only to an epoch that this node has opened,
-//! which it does after all nodes have written their leases back there.
+//! which it does after all nodes have restored their leases there.
 
 mod gate;
 mod identity;

@@ -7,7 +7,7 @@ use super::gate::Epoch;
 use super::slots::{SlotGate, SlotState, Version};
 use crate::cluster::slot::Slot;
 
-/// The epoch that admits a write. In a cluster it also ends for a key when a round redoes that key's slot.
+/// The epoch that admits a write. In a cluster it also ends for a key when a round restores that key's slot.
 #[derive(Debug, Clone)]
 pub struct WriteEpoch {
     epoch: Arc<Epoch>,

@@ -55,7 +55,7 @@ impl FailoverHandler {
         })
     }
 
-    /// Stops using this server. All its connections are closed after a grace period, because the server may never notice its demotion.
+    /// Stops using this server. All its connections are closed after a delay, because the server may never notice its demotion.
     pub fn mark_former_master(&self) {
         self.connector.set_former_master(true);
         self.dedicated_links.close_idle_matching(&|_| true);

@@ -62,7 +62,7 @@ pub struct LinkSettings {
     pub backoff_base: Duration,
     /// The longest reconnect backoff, capped at one second.
     pub backoff_max: Duration,
-    /// `None` without reclaim, and for the embedded server.
+    /// `None` without recovery, and for the embedded server.
     pub rejoin: Option<RejoinTiming>,
     /// The master can change, so every new link verifies that its server is a master.
     pub follows_master: bool,

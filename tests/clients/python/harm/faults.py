@@ -23,8 +23,8 @@ class Faults:
         self._inject_lossless(lambda side: side.topology.restart())
 
     def fail_over(self):
-        # A node can read a lock on the old master after the promotion. The new master lacks that read's number, so the lease is redone.
-        self._inject_lossless(lambda side: side.topology.fail_over(), redoable_keys=self._facts.keys)
+        # A node can read a lock on the old master after the promotion. The new master lacks that read's number, so the lease is restored.
+        self._inject_lossless(lambda side: side.topology.fail_over(), restorable_keys=self._facts.keys)
 
     def restart_node(self, number):
         self._inject_lossless(lambda side: side.nodes and side.restart_node(number))
@@ -44,12 +44,12 @@ class Faults:
     def restore(self, backup):
         self._inject_loss(lambda side: side.topology.restore(backup.files[side]), loaded=backup.snapshot)
 
-    def _inject_lossless(self, fault, redoable_keys=()):
+    def _inject_lossless(self, fault, restorable_keys=()):
         started = time.monotonic()
         before, after = self._inject(fault)
         duration_ms = (time.monotonic() - started) * 1000
         for key in sorted(before.keys() | after.keys()):
-            if key in redoable_keys and is_lengthened_by_stall(before.get(key), after.get(key), duration_ms):
+            if key in restorable_keys and is_lengthened_by_stall(before.get(key), after.get(key), duration_ms):
                 self._comparison.copy_expiry_to_control(key, after[key])
             elif before.get(key) != after.get(key):
                 change = f"{key} was {before.get(key)}, and is {after.get(key)}"
@@ -79,5 +79,5 @@ class Faults:
                 side.settle()
         for node in self._subject.nodes:
             if conflicts := node.call("LOCK.STATS")[b"reclaim_conflicts"]:
-                self._report.add("rule 3, a reclaim conflict was counted", f"{node.name} has {conflicts}")
+                self._report.add("rule 3, a conflict was counted", f"{node.name} has {conflicts}")
         return before, take_snapshot(self._subject.topology)

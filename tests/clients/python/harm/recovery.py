@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 # A node knows the end of a lease only to within its round trips. The expiries that a key can have are much further apart than this.
 RESTORED_LEASE_TOLERANCE_MS = 300_000
-# lua/reclaim.lua leaves a long lease as it is if no more than this is missing.
+# lua/restore.lua leaves a long lease as it is if no more than this is missing.
 IGNORED_LEASE_DIFFERENCE_MS = 50
 
 
@@ -31,7 +31,7 @@ def is_same_lease(entry, other):
 
 
 def is_lengthened_by_stall(before, after, stall_max_ms):
-    """Whether a lease differs only by the time that its redo took to reach the master."""
+    """Whether a lease differs only by the time that its restore took to reach the master."""
     if before is None or not before.matches(after, stall_max_ms):
         return False
     return after.expires_at_ms - before.expires_at_ms > IGNORED_LEASE_DIFFERENCE_MS

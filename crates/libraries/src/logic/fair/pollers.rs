@@ -1,5 +1,8 @@
 //! The pollers of one key in order of arrival, with those of the other nodes, and what is known about the lock. `turn` decides from this
 //! who may try, and `wake_up` when to send a library's message.
+//!
+//! A poller that retries through several nodes has the earliest of its positions, and loses the one on a node that stops. If it sleeps for
+//! over a second, the lock is kept for it only if its retry is due within a second of the release.
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,7 @@
 //! The channels on which lock libraries wait for a release, and the messages that wake their waiters. A library is recognized by its token.
+//!
+//! Redisson's release wakes one thread of each client. If it is not that thread's turn, Lockgate wakes all of them. While all holds last
+//! only some milliseconds, it lets the woken thread go first instead.
 
 use lockgate_core::detect::starts_with_uuid;
 use lockgate_core::fair::{UUID_BYTES, redisson_thread};

@@ -1,5 +1,8 @@
 //! The process-wide registry of renewed locks. It ensures that a release on one connection is not reported as a loss on another, and that a
 //! lease set on one connection counts on all. Costs nothing while empty.
+//!
+//! If an owner has acquired a lock on several connections, the call that was answered last decides on an `EPHEMERAL` release. An earlier
+//! connection keeps renewing the lock, but closing it releases nothing. A `LOCK.ACQUIREALL` on another connection does not count.
 
 mod deadline;
 

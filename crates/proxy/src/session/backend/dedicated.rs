@@ -1,4 +1,7 @@
 //! A session's dedicated link: sends commands on it, records the replies to expect, and gives the link back.
+//!
+//! `MONITOR` shows commands as they reach the upstream, including the one after `CLIENT REPLY SKIP`. After a `SKIP` inside a transaction,
+//! it omits the last command and `EXEC`. A monitor that ends a pause can get the lines of the resumed commands before its reply.
 
 use std::cell::RefCell;
 use std::rc::Rc;

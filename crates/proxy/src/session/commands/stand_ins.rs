@@ -1,6 +1,9 @@
 //! Commands that Lockgate handles itself, on a dedicated link. `HELLO`, `AUTH` and `SELECT` are forwarded, and take effect when the
 //! upstream accepts them. Inside `MULTI`, the others are replaced by a harmless placeholder with the same permissions, arity and errors.
 //! When the `EXEC` reply shows that the placeholder ran, Lockgate applies the real effect or substitutes its own reply.
+//!
+//! So a `PUBSUB` or `PUBLISH` in the same transaction as a `CLIENT KILL` still counts the killed client. Redis 7.0 applies the `SETNAME` of
+//! a `HELLO` that it answers with `-NOAUTH`, and Lockgate does not list that name.
 
 use std::fmt::Display;
 

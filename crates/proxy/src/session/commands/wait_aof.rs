@@ -1,5 +1,7 @@
 //! Makes `WAITAOF` cover the writes that its client has sent on other links. By itself, `WAITAOF` covers only its own connection's last
 //! write. The `PUBLISH` that precedes a `WAIT` does not help, because it does not enter the append-only file.
+//!
+//! So the key `lockgate:wait` is set and deleted first, by the URL's user if the client's may not.
 
 use crate::session::{Connection, DedicatedBackend, SerialError, SerialResult};
 use crate::wire::{encoded, is_error};

@@ -1,4 +1,7 @@
 //! Takes dedicated links for a connection: to keep, or for a single command.
+//!
+//! While a script keeps Redis busy, a new link cannot select a database. Outside database 0, `MULTI` and `WATCH` can then get `-BUSY`, and
+//! the connection is closed so that the commands behind them do not run.
 
 use super::Connection;
 use crate::session::{Backend, DedicatedBackend, Disconnected, SerialError, SerialResult};

@@ -1,4 +1,7 @@
 //! Forwards stateless commands and whole transactions unchanged on a shared link, and handles the lock calls and denied commands between them.
+//!
+//! During the first 100 ms of a long script, or of a pause that was set directly on Redis, another client's command can be sent on the same
+//! link, and then waits just as long.
 
 use std::ops::Range;
 use std::rc::Rc;

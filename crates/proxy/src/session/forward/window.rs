@@ -1,5 +1,8 @@
 //! Limits a session's pending replies on shared links. Reply sizes are unknown in advance, and unread replies must be buffered because the
 //! link keeps serving others. The window therefore starts small, and grows for a client that fills it and gets short replies.
+//!
+//! If large replies follow deep pipelines, a full window of them can arrive faster than the client reads, which disconnects it at
+//! `limits.output_buffer`.
 
 /// The initial and minimum limit on a session's pending replies. Most pipelines are shorter.
 const REPLY_WINDOW_MIN: u64 = 64;

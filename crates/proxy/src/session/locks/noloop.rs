@@ -1,5 +1,7 @@
 //! Hides the invalidation of a `SET NX` from its own client if that tracks keys with `NOLOOP`. The call runs on another link, so the upstream
 //! does not know whose it is.
+//!
+//! That is not done for a call under a rule with `wait`, or with `REDIRECT`.
 
 use super::LockClient;
 use super::pipelined::PipelinedLockCalls;

@@ -5,6 +5,9 @@
 //! The pipeline stalls when order cannot be kept: behind a [blocking call](super::blocking), for a call that cannot be sent immediately,
 //! and for most calls on a key that already has a call in flight ([`CallsInFlight`]). It can also stall behind a script that may have to be
 //! resent ([`ScriptOrder`]).
+//!
+//! On Redis 6.2 it stalls behind each release and extension, and in a cluster of that version behind every lock command. Calls that the
+//! upstream refuses because their user has just lost a permission are sent again behind the commands that had followed them.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::Pin;

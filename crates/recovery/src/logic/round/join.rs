@@ -1,6 +1,6 @@
 //! Builds the roster update with which a node joins a round, or starts one.
 
-use lockgate_core::reclaim::{Phase, RosterEdit, Round};
+use lockgate_core::recovery::{Phase, RosterEdit, Round};
 
 use super::{DigestList, Effect, LocalNode, Participant, Preparation, RecordSelection, RoundTarget, State};
 

@@ -15,7 +15,7 @@ mod target;
 mod tests;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::{
+use lockgate_core::recovery::{
     ExcludedSlots, MissedRound, NodeRecord, PEER_RETENTION_MS, Phase, Roster, RosterEdit, Round, RoundTrip, Trust,
     WritePhase,
 };
@@ -25,12 +25,12 @@ use target::JoinDecision;
 
 pub use target::{EpochFacts, OpenedEpoch, RecordSelection, RoundTarget};
 
-/// A node that works or waits shows progress this often per grace period.
+/// A node that works or waits shows progress this often per `failover.grace`.
 const PROGRESS_REPORTS_PER_GRACE: u64 = 8;
 const POLL_PAUSE_MAX_MS: u64 = 20;
 /// The pause between two reads of the roster is this fraction of the time waited, so a short wait ends promptly.
 const POLL_PAUSE_DIVISOR: u64 = 8;
-/// The nodes that have not joined are reminded after this time. The pause between reminders doubles, up to a fraction of the grace period.
+/// The nodes that have not joined are reminded after this time. The pause between reminders doubles, up to a fraction of `failover.grace`.
 const FIRST_REMINDER_MS: u64 = 30;
 const REMINDERS_PER_GRACE: u64 = 6;
 
@@ -346,7 +346,7 @@ impl Participant {
         self.record.phase < Phase::Done && self.reported_at.plus_ms(self.grace_ms / PROGRESS_REPORTS_PER_GRACE) <= now
     }
 
-    /// The edits that end the wait for the nodes that are gone, or have shown no progress for the grace period.
+    /// The edits that end the wait for the nodes that are gone, or have shown no progress for `failover.grace`.
     fn mark_silent(&mut self, node: &impl LocalNode) -> Vec<RosterEdit> {
         let gone = self.roster.mark_gone(|other| node.is_gone(other));
         if gone.is_empty() {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::{NodeRecord, Phase, Roster, RosterEdit, RoundTrip};
+use lockgate_core::recovery::{NodeRecord, Phase, Roster, RosterEdit, RoundTrip};
 
-/// A gap between two reads of the roster adds at most this fraction of the grace period to a node's silence. That limit is never below
+/// A gap between two reads of the roster adds at most this fraction of `failover.grace` to a node's silence. That limit is never below
 /// `GAP_COUNTED_MIN_MS`.
 const GAP_COUNTED_DIVISOR: u64 = 8;
 const GAP_COUNTED_MIN_MS: u64 = 40;
@@ -19,7 +19,7 @@ struct Silence {
 
 /// Measures how long each node's record has been unchanged while the master was answering.
 ///
-/// A starts a round, and the master stalls for longer than the grace period. B is healthy, but cannot join. When the master goes on, A's
+/// A starts a round, and the master stalls for longer than `failover.grace`. B is healthy, but cannot join. When the master goes on, A's
 /// read is answered before B has reconnected. So a long gap between two of A's reads says nothing about B, and counts as a short one.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SilenceTimers(BTreeMap<String, Silence>);

@@ -1,6 +1,6 @@
 //! Defines what a round recovers, and decides how a node joins the round that it finds in the roster.
 
-use lockgate_core::reclaim::{Phase, Roster, SlotScope};
+use lockgate_core::recovery::{Phase, Roster, SlotScope};
 
 /// An epoch as its roster described it when this node opened it.
 #[derive(Debug, Clone)]

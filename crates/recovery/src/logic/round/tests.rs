@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use lockgate_core::reclaim::SlotScope;
+use lockgate_core::recovery::SlotScope;
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Checks the scripts of the quorum, of reclaim and of `locks import` against their specifications, on a real server whose `TIME` the test sets.
+//! Checks the scripts of the quorum, of recovery and of `locks import` against their specifications, on a real server whose `TIME` the test sets.
 //!
 //! After each call, the reply and the whole keyspace with its expiries must match. The fixed clock makes every fence and guard exact, so
 //! that random inputs can hit boundary cases. Faults are real: the server is out of memory, or its ACL denies a command on one key.
@@ -10,7 +10,7 @@ mod harness;
 mod import;
 mod keyspace;
 mod read;
-mod reclaim;
+mod restore;
 mod roster;
 mod turns;
 
@@ -20,7 +20,7 @@ use fastrand::Rng;
 
 use super::each_seed;
 use harness::ScriptHarness;
-use lockgate_store::script::{BALLOT, FOUND, IMPORT, READ, RECLAIM, ROSTER, Script};
+use lockgate_store::script::{BALLOT, FOUND, IMPORT, READ, RESTORE, ROSTER, Script};
 
 /// The number of calls per seed.
 const STEPS: usize = 250;
@@ -58,8 +58,8 @@ fn import_matches_its_specification() {
 }
 
 #[test]
-fn reclaim_matches_its_specification() {
-    check(&RECLAIM, 8, reclaim::BRANCHES, reclaim::step);
+fn restore_matches_its_specification() {
+    check(&RESTORE, 8, restore::BRANCHES, restore::step);
 }
 
 #[test]

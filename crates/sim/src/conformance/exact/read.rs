@@ -7,8 +7,8 @@ use super::harness::ScriptHarness;
 use super::keyspace::{
     CommandFailure, ExpectedReply, KeyContent, KeyExpiry, KeyspaceModel, MAX_FENCE_LEAD_US, decimal,
 };
-use super::reclaim::{COUNTER, encode, random_keys};
-use lockgate_core::reclaim::{LIBRARY_VALUE_BYTES_MAX, SET_LOCK_VALUE_BYTES_MAX};
+use super::restore::{COUNTER, encode, random_keys};
+use lockgate_core::recovery::{LIBRARY_VALUE_BYTES_MAX, SET_LOCK_VALUE_BYTES_MAX};
 
 /// The branches of the specification that the random calls must cover.
 pub const BRANCHES: &[&str] = &[

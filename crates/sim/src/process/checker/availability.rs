@@ -1,4 +1,4 @@
-//! Records when each node ran and could reach the master. Reclaim's guarantees depend on that.
+//! Records when each node ran and could reach the master. A recovery's guarantees depend on that.
 
 use std::ops::RangeInclusive;
 
@@ -320,7 +320,7 @@ impl Availability {
         is_unknown.then_some(Limit::NodeUnknown)
     }
 
-    /// Whether the outages of the node that overlap `period` have used up the grace period by `at_us`.
+    /// Whether the outages of the node that overlap `period` have used up `failover.grace` by `at_us`.
     fn is_away_too_long(&self, run: RunId, period: RangeInclusive<u64>, at_us: u64) -> bool {
         let (from_us, report_us) = (*period.start(), REPORT_TRIPS * self.max_latency_us);
         let outages = self.outages_between(run, from_us, at_us.min(*period.end()));

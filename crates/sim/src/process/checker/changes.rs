@@ -7,7 +7,7 @@ use crate::redis::server::{Change, ChangeCause};
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::value::LockValue;
 use lockgate_resp::protocol::args::args;
-use lockgate_store::{is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command};
+use lockgate_store::{is_renew_script_call, is_restore_script_call, is_transfer_script_call, releases_in_command};
 
 /// Only a failover raises the fence counter by this much at once.
 const FENCE_JUMP_MIN_US: u64 = 1 << 31;
@@ -25,7 +25,7 @@ impl Checker {
         }
         self.advance_to(change.at_us);
         let writer = self.writer(change, via_lockgate);
-        if let Writer::Node(run) | Writer::Reclaim(run) = writer {
+        if let Writer::Node(run) | Writer::Recovery(run) = writer {
             self.on_key_used(run, &change.key);
         }
         if self.is_lock_write(change, writer) {
@@ -46,7 +46,7 @@ impl Checker {
         self.trace_change(change, after.as_ref(), writer);
         let mut lock = self.locks.remove(&change.key).unwrap_or_default();
         self.check_lease_change(change, &lock);
-        if let Writer::Reclaim(run) = writer {
+        if let Writer::Recovery(run) = writer {
             self.check_restored_lease(change, run, &lock);
         }
         let is_renewal = is_renew_script_call(&args(&change.request).collect::<Vec<_>>());
@@ -119,8 +119,8 @@ impl Checker {
             (ChangeCause::DataLoss, _) => Writer::Failover,
             (_, Some(node_index)) => {
                 let run = self.availability.run_of(node_index);
-                let is_reclaim = is_reclaim_script_call(&args(&change.request).collect::<Vec<_>>());
-                if is_reclaim { Writer::Reclaim(run) } else { Writer::Node(run) }
+                let is_restore = is_restore_script_call(&args(&change.request).collect::<Vec<_>>());
+                if is_restore { Writer::Recovery(run) } else { Writer::Node(run) }
             }
             _ => Writer::Upstream,
         }
@@ -274,7 +274,7 @@ impl Checker {
                 is_answered: false,
                 carried_value: args(&change.request).last() == Some(owner),
             }),
-            Writer::Reclaim(_) => {
+            Writer::Recovery(_) => {
                 self.on_removed_by_recovery(change, &mut hold, lock);
                 None
             }
@@ -314,7 +314,7 @@ impl Checker {
             self.record_rival(key, &hold_id, lock, writer);
         }
         // `check_recovered` decides whether a hold that comes back in this way may stay.
-        let is_restored = matches!(writer, Writer::Failover | Writer::Reclaim(_));
+        let is_restored = matches!(writer, Writer::Failover | Writer::Recovery(_));
         let must_be_new = matches!(hold_id, HoldId::Fenced(..)) && !is_restored;
         if must_be_new {
             // Another hold can get the same fence and owner.
@@ -336,7 +336,7 @@ impl Checker {
                 ..past
             };
         }
-        if matches!(writer, Writer::Reclaim(_)) && !self.redoes_expired_set_nx(change) {
+        if matches!(writer, Writer::Recovery(_)) && !self.restores_expired_set_nx(change) {
             self.fail(format!("{hold_id} is restored to {}, and never held it", key.escape_ascii()));
         }
         if let HoldId::Fenced(_, fence) = hold_id
@@ -366,8 +366,8 @@ impl Checker {
             earlier_connections: Vec::new(),
             is_shared: false,
             undone_us: None,
-            // Without reclaim, nodes find out about a failover one by one.
-            predates_failover: !self.plan.reclaims && self.availability.has_failovers() && !self.is_fault_free_for(0),
+            // Without recovery, nodes find out about a failover one by one.
+            predates_failover: !self.plan.recovers && self.availability.has_failovers() && !self.is_fault_free_for(0),
             may_be_orphaned: false,
             end: None,
             first_written_us: change.at_us,

@@ -104,7 +104,7 @@ pub enum Writer {
     /// A lock script or a forwarded command.
     Node(RunId),
     /// A node's recovery.
-    Reclaim(RunId),
+    Recovery(RunId),
     Failover,
     /// Expiry, a flush, or a command that bypassed Lockgate.
     Upstream,

@@ -299,7 +299,7 @@ impl Checker {
         self.counts.checks.get_mut().record_fault();
         self.is_fault_active = is_fault_active;
         // A node that is interrupted in a recovery begins its wait for a dead one again.
-        if is_fault_active && self.plan.reclaims && self.availability.is_recovering() {
+        if is_fault_active && self.plan.recovers && self.availability.is_recovering() {
             self.disturbances.on_data_loss();
         }
         if !is_fault_active {
@@ -388,16 +388,16 @@ impl Checker {
         }
     }
 
-    /// Like `lower_fence_floor`, when a node that may not know that lead meets a master. Without reclaim, it may grant before it has heard a peer.
+    /// Like `lower_fence_floor`, when a node that may not know that lead meets a master. Without recovery, it may grant before it has heard a peer.
     pub fn lower_fence_floor_for_uninformed_node(&mut self, counter: Option<u64>) {
-        match !self.plan.reclaims && counter.is_none_or(|counter| counter < self.max_counter) {
+        match !self.plan.recovers && counter.is_none_or(|counter| counter < self.max_counter) {
             true => self.forget_fence_lead(counter),
             false => self.lower_fence_floor(counter),
         }
     }
 
     fn forget_fence_lead(&mut self, counter: Option<u64>) {
-        if !self.plan.reclaims || counter.is_none_or(|counter| counter < self.max_returned_fence) {
+        if !self.plan.recovers || counter.is_none_or(|counter| counter < self.max_returned_fence) {
             self.max_returned_fence = self.max_returned_fence.min(self.now_us.max(counter.unwrap_or(0)));
             self.returned_fences.retain(|fence| *fence <= self.max_returned_fence);
             self.fence_lead_lost_us = self.now_us;
@@ -427,17 +427,17 @@ impl Checker {
             Some(Limit::Flushed)
         } else if !self.availability.had_failover_since(since_us) {
             None
-        } else if self.plan.reclaims {
+        } else if self.plan.recovers {
             self.availability.lease_limit(run, since_us, self.now_us)
         } else {
-            Some(Limit::ReclaimOff)
+            Some(Limit::RecoveryOff)
         }
     }
 
     /// Why a hold that was granted at `since_us` may get a new fence when its owner repeats the call.
     pub fn new_fence_limit(&self, since_us: u64) -> Option<Limit> {
         let nodes = &self.availability;
-        let is_excused = match self.plan.reclaims {
+        let is_excused = match self.plan.recovers {
             true if !nodes.had_failover_since(since_us) => false,
             true => {
                 nodes.may_have_missed_a_node(since_us, self.now_us)
@@ -451,14 +451,14 @@ impl Checker {
     }
 
     fn late_node_limit(&self, since_us: u64) -> Option<Limit> {
-        (self.plan.reclaims && self.availability.may_have_recovered_late(since_us, self.now_us))
+        (self.plan.recovers && self.availability.may_have_recovered_late(since_us, self.now_us))
             .then_some(Limit::NewFenceAfterReturn)
     }
 
     /// Why a hold that was granted at `since_us` and has ended may be granted to its owner again, with its fence.
     pub fn old_fence_limit(&self, since_us: u64) -> Option<Limit> {
         let nodes = &self.availability;
-        let may_be_back = !self.plan.reclaims || nodes.may_have_missed_a_node(since_us, self.now_us);
+        let may_be_back = !self.plan.recovers || nodes.may_have_missed_a_node(since_us, self.now_us);
         (nodes.had_failover_since(since_us) && may_be_back).then_some(Limit::OldFence)
     }
 

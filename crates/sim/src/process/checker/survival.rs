@@ -1,4 +1,4 @@
-//! Checks what reclaim guarantees: an acknowledged lease survives a failover, and a released lock stays released.
+//! Checks what a recovery guarantees: an acknowledged lease survives a failover, and a released lock stays released.
 //!
 //! A hold that the master loses stays live in the checker's records, and one that comes back keeps its end. Either must be put right
 //! before the next lock is granted, unless the node that knew better did not reach the master in time.
@@ -84,7 +84,7 @@ impl Checker {
         let limit = match hold.predates_failover {
             false => self.late_node_limit(hold.first_written_us),
             true if !is_live => return false,
-            true if self.plan.reclaims => self.new_fence_limit(hold.first_written_us),
+            true if self.plan.recovers => self.new_fence_limit(hold.first_written_us),
             true => Some(Limit::NewFence),
         };
         self.enforces_guarantee(Check::FenceKept, limit)
@@ -142,7 +142,7 @@ impl Checker {
     pub(super) fn record_rival(&self, key: &[u8], rival: &HoldId, lock: &mut LockRecord, writer: Writer) {
         for hold in lock.past_holds.iter_mut().filter(|hold| hold.end.is_none() && hold.hold_id != *rival) {
             match writer {
-                Writer::Failover | Writer::Reclaim(_) => {}
+                Writer::Failover | Writer::Recovery(_) => {}
                 Writer::Node(run) if self.is_intercepted(key, rival) => {
                     hold.end = Some(HoldEnd { at_us: self.now_us, cause: EndCause::Superseded(run) });
                 }
@@ -252,8 +252,8 @@ impl Checker {
     }
 
     fn restore_limit(&self, key: &[u8], hold: &Hold, lease: AcknowledgedLease, at_us: u64) -> Option<Limit> {
-        if !self.plan.reclaims {
-            Some(Limit::ReclaimOff)
+        if !self.plan.recovers {
+            Some(Limit::RecoveryOff)
         } else if !self.is_intercepted(key, &hold.hold_id) {
             Some(Limit::NoRule)
         } else {
@@ -283,7 +283,7 @@ impl Checker {
         let is_known_to_grantor = || {
             let Some(lock) = self.locks.get(key) else { return false };
             let lease = self.live_lease(lock, hold, end.at_us);
-            lock.history.last().is_some_and(|version| matches!(version.writer, Writer::Reclaim(_)))
+            lock.history.last().is_some_and(|version| matches!(version.writer, Writer::Recovery(_)))
                 && !matches!(end.cause, EndCause::Superseded(_))
                 && lease.is_some_and(|AcknowledgedLease { run, .. }| {
                     nodes.had_contact(run, end.at_us) && nodes.is_in_time(run, end.at_us, self.now_us)
@@ -303,7 +303,7 @@ impl Checker {
                     && latest.value.is_some()
             })
         };
-        self.plan.reclaims
+        self.plan.recovers
             && self.is_intercepted(key, &hold.hold_id)
             && is_known
             && !is_outranked()
@@ -313,10 +313,10 @@ impl Checker {
     /// Whether a late node has restored the hold after its end, and was already recovering at that end.
     fn has_ended_during_late_recovery(&self, key: &[u8], hold: &Hold, end: HoldEnd) -> bool {
         let Some(history) = self.locks.get(key).map(|lock| &lock.history) else { return false };
-        let Some(&KeyVersion { writer: Writer::Reclaim(run), since_us, .. }) = history.last() else { return false };
+        let Some(&KeyVersion { writer: Writer::Recovery(run), since_us, .. }) = history.last() else { return false };
         let may_have_older_notes = since_us <= end.at_us + MAX_TRIPS * (self.plan.max_latency_ms + 1) * 1000;
         let was_restored = |version: &KeyVersion| {
-            version.writer == Writer::Reclaim(run) && version.is_hold(&hold.hold_id) && version.since_us < end.at_us
+            version.writer == Writer::Recovery(run) && version.is_hold(&hold.hold_id) && version.since_us < end.at_us
         };
         (may_have_older_notes || history.iter().any(was_restored))
             && !self.availability.had_failover_since(end.at_us)
@@ -331,7 +331,7 @@ impl Checker {
             || (hold.is_reported && self.live_lease(lock, hold, self.now_us).is_none())
     }
 
-    /// Whether the master lacks a later lease of the hold that has run out. A recovery that misses the latest lease redoes that one.
+    /// Whether the master lacks a later lease of the hold that has run out. A recovery that misses the latest lease restores that one.
     fn has_lost_expired_lease(&self, hold: &Hold, lock: &LockRecord) -> bool {
         let versions = lock.history.iter().filter(|version| version.is_hold(&hold.hold_id));
         let on_master_ms = versions.clone().next_back().and_then(|version| version.expires_at_ms);
@@ -349,7 +349,7 @@ impl Checker {
     pub(super) fn check_replaceable(&self, change: &Change, hold: &Hold, lock: &LockRecord) {
         let is_unacknowledged = hold.is_claim || (hold.predates_failover && !hold.is_reported);
         let may_be_replaced =
-            is_unacknowledged || hold.has_bypassed_locking || self.is_stand_in_for_redone_hold(change, hold, lock);
+            is_unacknowledged || hold.has_bypassed_locking || self.is_stand_in_for_restored_hold(change, hold, lock);
         // A master has lost the hold for good, the key has expired or been used there, and the next master has the hold again.
         let is_later_state = |version: &KeyVersion| {
             version.since_us > hold.first_written_us
@@ -367,11 +367,11 @@ impl Checker {
 
     /// Whether `change` writes an earlier lease as a stand-in for `hold`, which only a recovery on an earlier master has written. The hold stays live, so
     /// `check_recovered` requires that it is written again.
-    fn is_stand_in_for_redone_hold(&self, change: &Change, hold: &Hold, lock: &LockRecord) -> bool {
+    fn is_stand_in_for_restored_hold(&self, change: &Change, hold: &Hold, lock: &LockRecord) -> bool {
         let Some((stand_in, _)) = change.after.as_deref().map(HoldId::parse) else { return false };
         let writes = lock.history.iter().rev().filter(|version| version.writer != Writer::Failover);
-        let mut redone = writes.take_while(|version| matches!(version.writer, Writer::Reclaim(_)));
-        let restored = redone.find(|version| version.is_hold(&hold.hold_id));
+        let mut by_recovery = writes.take_while(|version| matches!(version.writer, Writer::Recovery(_)));
+        let restored = by_recovery.find(|version| version.is_hold(&hold.hold_id));
         restored.is_some_and(|version| self.availability.had_failover_since(version.since_us))
             && lock.find(&stand_in).is_some_and(|earlier| earlier.first_written_us < hold.first_written_us)
     }
@@ -412,7 +412,7 @@ impl Checker {
 
     /// Whether a recovery writes, for a millisecond, a `SET NX` whose expiry time has passed. If it had passed when the call ran, the key never
     /// showed that value.
-    pub(super) fn redoes_expired_set_nx(&self, change: &Change) -> bool {
+    pub(super) fn restores_expired_set_nx(&self, change: &Change) -> bool {
         let now_ms = change.at_us / 1000;
         let expiry =
             change.after.as_ref().and_then(|value| self.absolute_expiries.get(&(change.key.to_vec(), value.to_vec())));

@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::limits::Limit;
 use crate::redis::data::{Entry, StoredValue};
-use lockgate_core::reclaim::{LIBRARY_VALUE_BYTES_MAX, can_identify_hold};
+use lockgate_core::recovery::{LIBRARY_VALUE_BYTES_MAX, can_identify_hold};
 use lockgate_core::value::LockValue;
 
 /// What a call is meant to do to its key.
@@ -40,7 +40,7 @@ pub enum Verdict {
     /// The master has the last acknowledged write, and has had it all along.
     Kept,
     /// The master lacked the last acknowledged write, and has it now.
-    Redone,
+    Restored,
     /// The state is that of a later call whose outcome is unknown.
     UnknownOutcome,
     /// The key is as on Redis alone.
@@ -230,7 +230,7 @@ impl KeyHistory {
         let is_left_over = self.is_left_over(now_us);
         let possible = last..self.versions.len();
         if is_same(&self.versions[last].entry) {
-            Some(if is_same(&self.inherited) { Verdict::Kept } else { Verdict::Redone })
+            Some(if is_same(&self.inherited) { Verdict::Kept } else { Verdict::Restored })
         } else if possible.clone().any(|at| is_same(&self.versions[at].entry) || is_same(&self.rebased(at, last))) {
             Some(Verdict::UnknownOutcome)
         } else if possible.clone().any(|at| self.is_lengthened_late(at, now_us)) {

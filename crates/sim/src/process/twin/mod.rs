@@ -32,7 +32,7 @@ use crate::redis::server::Server;
 use lockgate_config::url::Upstream;
 use lockgate_config::{Config, RuleConfig};
 use lockgate_resp::protocol::args::args;
-use lockgate_store::is_reclaim_script_call;
+use lockgate_store::is_restore_script_call;
 
 /// The number of runs unless `LOCKGATE_DAYS` is set.
 const DEFAULT_RUN_COUNT: u64 = 12;
@@ -74,7 +74,7 @@ struct Run {
 }
 
 fn is_recovery(write: &Write) -> bool {
-    is_reclaim_script_call(&args(&write.request).collect::<Vec<_>>())
+    is_restore_script_call(&args(&write.request).collect::<Vec<_>>())
 }
 
 fn describe_reply(reply: Option<&Reply>) -> String {
@@ -399,7 +399,7 @@ fn check_seeds<F: Future<Output = Verdicts>>(default_count: u64, replay: &str, r
     println!("{verdicts:?}");
     if are_default_runs() {
         let excused: u64 = verdicts.range(Verdict::UnknownOutcome..).map(|(_, count)| count).sum();
-        assert!(verdicts[&Verdict::Redone] > 2 * excused, "too many differences are excused: {verdicts:?}");
+        assert!(verdicts[&Verdict::Restored] > 2 * excused, "too many differences are excused: {verdicts:?}");
     }
 }
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use lockgate_core::reclaim::{SLOT_COUNT, SlotPlacements, SlotSet};
+use lockgate_core::recovery::{SLOT_COUNT, SlotPlacements, SlotSet};
 
 use crate::cluster::map::{Importer, SlotMap, SlotMaster};
 use crate::epoch::MasterIdentity;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use lockgate_config::url::Address;
-use lockgate_core::reclaim::{ExcludedSlots, SlotPlacements, SlotScope, SlotSet};
+use lockgate_core::recovery::{ExcludedSlots, SlotPlacements, SlotScope, SlotSet};
 
 use super::placement::{Change, Placement, Poll};
 use crate::cluster::map::Importer;

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use lockgate_config::url::Address;
-use lockgate_core::reclaim::{ExcludedSlots, SlotScope, SlotSet};
+use lockgate_core::recovery::{ExcludedSlots, SlotScope, SlotSet};
 
 use super::*;
 use crate::cluster::map::{ClusterView, SlotMap};
@@ -59,7 +59,7 @@ fn after(polls: &[&[&str]]) -> SlotTable {
     table
 }
 
-/// The slots of the next round on a master, and whether it redoes all their records.
+/// The slots of the next round on a master, and whether it restores all their records.
 fn next_round(table: &SlotTable, id: &str) -> Option<(String, bool)> {
     table.next_scope(&address(id)).map(|scope| (scope.slots.to_string(), scope.restores_all))
 }
@@ -68,7 +68,7 @@ fn check_of(slots: &str) -> Option<(String, bool)> {
     Some((slots.to_owned(), false))
 }
 
-fn redo_of(slots: &str) -> Option<(String, bool)> {
+fn restore_of(slots: &str) -> Option<(String, bool)> {
     Some((slots.to_owned(), true))
 }
 
@@ -84,7 +84,7 @@ fn each_step_of_a_healthy_move_closes_only_its_slot_for_a_check() {
 }
 
 #[test]
-fn a_move_that_is_not_known_to_be_healthy_is_redone() {
+fn a_move_that_is_not_known_to_be_healthy_is_restored() {
     let cases: [(&[&[&str]], &str); 5] = [
         (&[&STABLE, &MOVING, &STABLE], "a"),
         (&[&STABLE, &MOVING, &["a 1 1 0-9 [5->-b]", "b 2 2 10-19", "r 1 of a"]], "a"),
@@ -93,7 +93,7 @@ fn a_move_that_is_not_known_to_be_healthy_is_redone() {
         (&[&STABLE, &FAILED_OVER, &["a - 1", "b 1 2 5 10-19", "r 1 3 0-4 6-9"]], "b"),
     ];
     for (polls, owner) in cases {
-        assert_eq!(next_round(&after(polls), owner), redo_of("5"), "{polls:?}");
+        assert_eq!(next_round(&after(polls), owner), restore_of("5"), "{polls:?}");
     }
 }
 
@@ -106,7 +106,7 @@ fn a_failover_is_left_to_the_round_of_the_epoch_except_for_slots_that_have_moved
     assert_eq!((by_counters.to_string(), excluded.suspect.to_string()), ("0-9".into(), "10".into()));
     assert_eq!((table.state_of(0), next_round(&table, "r")), (SlotState::Closed, None));
     table.finish_epoch_round(&owned, table.version(), &excluded);
-    assert_eq!((table.state_of(0), next_round(&table, "r")), (SlotState::Open, redo_of("10")));
+    assert_eq!((table.state_of(0), next_round(&table, "r")), (SlotState::Open, restore_of("10")));
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_master_that_has_raised_its_config_epoch_may_have_got_a_slot_back() {
 
 #[test]
 fn a_redirect_closes_its_slot_until_a_later_poll_explains_it() {
-    for (later, round) in [(MOVING, check_of("5")), (STABLE, redo_of("5"))] {
+    for (later, round) in [(MOVING, check_of("5")), (STABLE, restore_of("5"))] {
         let mut table = after(&[&STABLE]);
         let earlier = table.version();
         assert!(table.record_ask(5, &address("a"), &address("b")));

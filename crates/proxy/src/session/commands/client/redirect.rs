@@ -1,4 +1,6 @@
 //! The `REDIRECT id` option of `CLIENT TRACKING`. Clients know Lockgate's client IDs, and the upstream knows only those of its links.
+//!
+//! The command gets `-UNAVAILABLE` if its target has no dedicated link yet and keeps waiting for a lock.
 
 use crate::clients::ClientRegistry;
 use crate::session::error::{SerialError, SerialResult};

@@ -1,0 +1,29 @@
+//! What a node keeps of a recovery until it has stored the guards that the recovery calls for.
+
+use super::registration::Grantors;
+use crate::domain::MonotonicTime;
+use crate::recovery::slot_set::SlotSet;
+
+/// The leases of one node that a recovery has not restored.
+#[derive(Debug, Clone)]
+pub(super) struct MissingLeases {
+    /// The node that ends their guard when it returns. `None` if they may be those of nodes that it has not told of.
+    pub node: Option<String>,
+    pub until: MonotonicTime,
+}
+
+/// A recovery for which this node has yet to decide whether its slots need a guard.
+#[derive(Debug, Clone)]
+pub(super) struct UnreconciledRecovery {
+    pub number: u64,
+    pub epoch: String,
+    pub slots: SlotSet,
+    pub completed_at: MonotonicTime,
+    pub present_nodes: Vec<String>,
+    /// The guards that had begun before it. Empty if this node has not followed its slots, and so cannot tell.
+    pub earlier_guards: Vec<u64>,
+    /// The grantors of the earlier registers, until this node has listed them in the new one.
+    pub expected: Grantors,
+    /// Until this node has stored guards for them.
+    pub missing: Vec<MissingLeases>,
+}

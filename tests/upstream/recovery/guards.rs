@@ -1,0 +1,409 @@
+//! A `LOCK.*` lock has no second holder although its node and the master fail together.
+
+use super::slot_moves::HEALTHY;
+use lockgate_testkit::client::{Client, key};
+use lockgate_testkit::clusters::MoveKind;
+use lockgate_testkit::deployment::Deployment;
+use lockgate_testkit::upstream::{FAILOVER_TIMEOUT, Failure, Upstream, UpstreamKind};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually, poll_until, tools};
+use lockgate_upstream::cluster::slot::Slot;
+use std::time::{Duration, Instant};
+
+/// A guard of this length does not end during a test.
+const LONG_GUARD: &str = "failover.strict = true\nmax_ttl = '10m'\n";
+const GRACE: &str = "failover.grace = '1s'\n";
+const KEY_OF_EACH_SHARD: [&str; 3] = ["probe:{b}", "probe:{c}", "probe:{a}"];
+/// It is in slot 0, so the roster of a master that gets this slot moves there.
+const KEY_IN_FIRST_SLOT: &str = "job:{la2}";
+
+/// Returns whether it has succeeded, and its output.
+fn run_lockgate(arguments: &[&str]) -> (bool, String) {
+    let output = std::process::Command::new(tools::binary()).args(arguments).output().unwrap();
+    (output.status.success(), String::from_utf8(output.stdout).unwrap())
+}
+
+/// Starts two nodes. Under `failover.strict`, it ends the guard of the new servers.
+fn start(topology: UpstreamKind, config: &str) -> Deployment {
+    let deployment = Deployment::start(Upstream::for_failovers(topology), 2, config);
+    for mut client in deployment.clients().into_iter().filter(|_| config.contains("strict = true")) {
+        for key in KEY_OF_EACH_SHARD {
+            eventually("the first guard has ended", || {
+                client.run("LOCK.ENDGUARD");
+                client.try_call(&["LOCK.ACQUIRE", key, "probe", "TTL", "1"]).ok()
+            });
+        }
+    }
+    deployment
+}
+
+/// Waits until the lock is granted. A node stops waiting for a peer after a second, so a stall of the machine can leave the peer out.
+fn acquire_for(deployment: &Deployment, node: usize, name: &str, lease_ms: u64) -> i64 {
+    let acquire = ["LOCK.ACQUIRE", &key(name), "ann", "TTL", &lease_ms.to_string()];
+    let fence = eventually("the lock is granted", || deployment.client(node).try_call(&acquire).ok()).int();
+    eventually("the peer has the lease, or has registered", || {
+        let mut master = deployment.upstream.master().side_wire();
+        let rosters = master.run("KEYS lockgate:nodes*");
+        let has_peer = |roster: &Reply| {
+            format!("{:?}", master.run(&format!("HKEYS {}", roster.text()))).contains(&format!("node:n{}:", 1 - node))
+        };
+        let is_copied = deployment.client(node).run("LOCK.HEALTH").field("unprotected_locks") == Reply::Int(0);
+        (is_copied && rosters.items().iter().any(has_peer)).then_some(())
+    });
+    fence
+}
+
+/// Repeats a rival's call until it is granted or a guard refuses it.
+fn ask_until_decided(client: &mut Client, key: &str) -> Result<i64, String> {
+    let ask = || match client.try_call(&["LOCK.ACQUIRE", key, "rival", "TTL", "1000"]) {
+        Ok(Reply::Int(fence)) => Some(Ok(fence)),
+        Err(error) if error.contains("restart guard") => Some(Err(error)),
+        _ => None,
+    };
+    poll_until(FAILOVER_TIMEOUT, ask).expect("the call is granted or guarded")
+}
+
+/// No node knows such a lock until its owner extends it.
+fn import_lock(deployment: &Deployment, name: &str) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!(r#"{{"key": "{}", "owner": "ann", "ttl_ms": 600000}}"#, key(name))).unwrap();
+    let url = deployment.upstream.url();
+    assert!(run_lockgate(&["locks", "import", file.path().to_str().unwrap(), "--upstream", &url]).0);
+}
+
+fn assert_guard_after_double_failure(topology: UpstreamKind, failure: Failure) {
+    let mut deployment = start(topology, GRACE);
+    deployment.upstream.stop_replication();
+    // The survivor has been asked for no lock.
+    acquire_for(&deployment, 0, "copied", 600_000);
+    acquire_for(&deployment, 0, "released", 600_000);
+    deployment.client(0).release("released", "ann");
+    assert_eq!(deployment.client(0).run(&format!("SET {} token NX", key("endless"))).text(), "OK");
+    deployment.client(0).run(&format!("LOCK.TRANSFER {} token ann", key("endless"))).int();
+    import_lock(&deployment, "imported");
+    assert_eq!(deployment.client(0).run(&format!("LOCK.EXTEND {} ann 600000", key("imported"))), Reply::Int(1));
+    let fence = acquire_for(&deployment, 0, "lost", 60_000);
+    deployment.nodes[0].kill();
+    deployment.upstream.fail(failure);
+    // On a busy machine the Sentinels may fail over again until then, which would begin another guard.
+    deployment.upstream.repair();
+
+    let mut survivor = deployment.client(1);
+    let refusal = ask_until_decided(&mut survivor, &key("never used")).unwrap_err();
+    assert!(refusal.starts_with("UNAVAILABLE"), "{refusal}");
+    assert!(!matches!(survivor.try_call(&["LOCK.ACQUIRE", &key("lost"), "rival"]), Ok(Reply::Int(_))));
+    let url = format!("redis://{}", deployment.nodes[1].addr());
+    let (is_ok, status) = run_lockgate(&["status", "--connect", &url]);
+    assert!(!is_ok && status.contains("lockgate locks end-guard"), "{status}");
+    assert_eq!(survivor.run("SET {b}data 1").text(), "OK");
+    assert_eq!(survivor.get("released"), Reply::Nil);
+    for name in ["copied", "imported"] {
+        assert_eq!(survivor.run(&format!("LOCK.EXTEND {} ann 60000", key(name))), Reply::Int(1), "{name}");
+    }
+    assert_eq!(survivor.run(&format!("PTTL {}", key("endless"))), Reply::Int(-1));
+
+    let mut waiter = deployment.enqueue(1, "copied", "cem", &format!("LOCK.ACQUIRE {} cem WAIT 60000", key("copied")));
+    survivor.release("copied", "ann");
+    assert!(!run_lockgate(&["locks", "end-guard", "--connect", &url]).0, "nobody has answered its question");
+    waiter.assert_waiting();
+    assert_eq!(
+        run_lockgate(&["locks", "end-guard", "--yes", "--connect", &url]),
+        (true, "the restart guard has ended\n".into())
+    );
+    assert!(waiter.reply().int() > fence);
+    assert_eq!(survivor.run("LOCK.ENDGUARD"), Reply::Int(0));
+}
+
+#[test]
+fn a_node_that_joins_later_gets_the_long_leases() {
+    let mut deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::OneServer), 1, GRACE);
+    deployment.client(0).acquire("held", "ann");
+    assert_eq!(deployment.client(0).run("LOCK.HEALTH").field("unprotected_locks"), Reply::Int(1));
+    deployment.add_node();
+    eventually("the lease is copied", || {
+        (deployment.client(0).run("LOCK.HEALTH").field("unprotected_locks") == Reply::Int(0)).then_some(())
+    });
+    deployment.nodes[0].kill();
+    deployment.upstream.fail(Failure::EmptyRestart);
+    ask_until_decided(&mut deployment.client(1), &key("free")).unwrap();
+    deployment.client(1).assert_held("held", "ann");
+}
+
+#[test]
+fn a_guard_ends_when_the_missing_node_returns_with_its_locks() {
+    let mut deployment = start(UpstreamKind::OneServer, GRACE);
+    let granted_at = Instant::now();
+    acquire_for(&deployment, 0, "held", 60_000);
+    deployment.pause(0);
+    deployment.upstream.fail(Failure::EmptyRestart);
+    let mut client = deployment.client(1);
+    ask_until_decided(&mut client, &key("free")).unwrap_err();
+    deployment.resume(0);
+    eventually("the guard ends", || ask_until_decided(&mut client, &key("free")).ok());
+    assert!(granted_at.elapsed() < Duration::from_secs(60));
+    client.assert_held("held", "ann");
+}
+
+#[test]
+fn under_strict_an_idle_node_that_stops_during_a_restart_begins_no_guard() {
+    let mut deployment = start(UpstreamKind::OneServer, &format!("{LONG_GUARD}failover.grace = '4s'"));
+    let mut master = deployment.upstream.master().side_wire();
+    eventually("the bounds have fallen", || {
+        let entries = master.run("HVALS lockgate:nodes");
+        (entries.items().iter().filter(|entry| entry.text().ends_with(" bound=0")).count() == 2).then_some(())
+    });
+    deployment.client(0).acquire("held", "ann");
+    deployment.nodes[1].kill();
+    deployment.upstream.fail(Failure::EmptyRestart);
+    ask_until_decided(&mut deployment.client(0), &key("free")).unwrap();
+}
+
+#[test]
+fn under_strict_a_transfer_cannot_keep_a_lease_that_outlasts_the_guard() {
+    let deployment = start(UpstreamKind::OneServer, LONG_GUARD);
+    let mut client = deployment.client(0);
+    for (name, expiry) in [("endless", ""), ("long", " PX 600001000")] {
+        assert_eq!(client.run(&format!("SET {} token NX{expiry}", key(name))).text(), "OK");
+        let refusal = client.try_call(&["LOCK.TRANSFER", &key(name), "token", "ann"]).unwrap_err();
+        assert!(refusal.starts_with("LIMIT"), "{refusal}");
+        client.run(&format!("LOCK.TRANSFER {} token ann TTL 1000", key(name))).int();
+    }
+}
+
+#[test]
+fn a_double_failure_on_one_server_begins_a_guard() {
+    assert_guard_after_double_failure(UpstreamKind::OneServer, Failure::EmptyRestart);
+}
+
+#[test]
+fn a_double_failure_under_sentinel_begins_a_guard() {
+    assert_guard_after_double_failure(UpstreamKind::Sentinel, Failure::Crash);
+}
+
+#[test]
+fn a_double_failure_in_a_cluster_begins_a_guard() {
+    assert_guard_after_double_failure(UpstreamKind::Cluster, Failure::Crash);
+}
+
+fn assert_no_guard_after_single_failures(topology: UpstreamKind, failure: Failure) {
+    let mut deployment = start(topology, &format!("{LONG_GUARD}failover.grace = '10s'"));
+    deployment.client(0).acquire("held", "ann");
+    for node in 0..2 {
+        deployment.stop_node(node);
+        deployment.restart_node(node);
+        ask_until_decided(&mut deployment.client(node), &key(&format!("restarted:{node}"))).unwrap();
+        deployment.await_discovery();
+    }
+    deployment.upstream.stop_replication();
+    deployment.upstream.fail(failure);
+    for (node, mut client) in deployment.clients().into_iter().enumerate() {
+        ask_until_decided(&mut client, &key(&format!("recovered:{node}"))).unwrap();
+        client.assert_held("held", "ann");
+    }
+}
+
+#[test]
+fn a_rolling_update_and_a_restart_of_one_server_begin_no_guard() {
+    assert_no_guard_after_single_failures(UpstreamKind::OneServer, Failure::EmptyRestart);
+}
+
+#[test]
+fn a_rolling_update_and_a_sentinel_failover_begin_no_guard() {
+    assert_no_guard_after_single_failures(UpstreamKind::Sentinel, Failure::Crash);
+}
+
+#[test]
+fn a_rolling_update_and_a_cluster_failover_begin_no_guard() {
+    assert_no_guard_after_single_failures(UpstreamKind::Cluster, Failure::Crash);
+}
+
+fn assert_guard_after_a_move_off_a_failed_master(key: &str) {
+    const LEASE: Duration = Duration::from_secs(8);
+    let config = format!("failover.strict = true\nmax_ttl = '{}s'\ndefault_ttl = '1s'\n{GRACE}", LEASE.as_secs());
+    let mut deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::Cluster), 1, &config);
+    let await_grant = |deployment: &Deployment, key: &str| {
+        let mut client = deployment.client(0);
+        poll_until(FAILOVER_TIMEOUT, || ask_until_decided(&mut client, key).ok()).expect("the guard ends");
+    };
+    if key != KEY_IN_FIRST_SLOT {
+        // The later move then leaves the roster where it is.
+        deployment.upstream.cluster().move_slot(KEY_IN_FIRST_SLOT, HEALTHY, MoveKind::KeyByKey);
+    }
+    // After that, the masters are too old to get a guard as new servers.
+    KEY_OF_EACH_SHARD.into_iter().for_each(|key| await_grant(&deployment, key));
+    let sent_at = Instant::now();
+    assert!(deployment.client(0).run(&format!("LOCK.ACQUIRE {key} ann TTL {}", LEASE.as_millis())).int() > 0);
+    deployment.nodes[0].kill();
+    deployment.upstream.fail(Failure::EmptyRestart);
+    deployment.upstream.repair();
+    deployment.upstream.cluster().move_slot(key, HEALTHY, MoveKind::KeyByKey);
+    deployment.restart_node(0);
+    await_grant(&deployment, key);
+    assert!(sent_at.elapsed() >= LEASE, "a second holder after {:?}", sent_at.elapsed());
+}
+
+#[test]
+fn a_slot_that_leaves_a_failed_master_while_no_node_runs_is_guarded() {
+    assert_guard_after_a_move_off_a_failed_master(&key("lost"));
+}
+
+#[test]
+fn such_a_slot_is_guarded_although_it_gives_its_new_master_an_empty_roster() {
+    assert_guard_after_a_move_off_a_failed_master(KEY_IN_FIRST_SLOT);
+}
+
+#[test]
+fn slot_moves_and_the_restarts_after_them_begin_no_guard() {
+    let mut deployment = start(UpstreamKind::Cluster, &format!("{LONG_GUARD}failover.grace = '10s'"));
+    let keys = [key("moved"), KEY_IN_FIRST_SLOT.to_owned()];
+    let assert_grants = |deployment: &Deployment, node: usize| {
+        for key in keys.iter().map(String::as_str).chain(KEY_OF_EACH_SHARD) {
+            ask_until_decided(&mut deployment.client(node), &format!("{key}:{}", fastrand::u64(..))).unwrap();
+        }
+    };
+    for (node, key) in keys.iter().enumerate() {
+        deployment.stop_node(node);
+        deployment.upstream.cluster().move_slot(key, HEALTHY, MoveKind::KeyByKey);
+        deployment.restart_node(node);
+        (0..2).for_each(|node| assert_grants(&deployment, node));
+        deployment.await_discovery();
+    }
+    (0..2).for_each(|node| deployment.stop_node(node));
+    deployment.restart_node(0);
+    assert_grants(&deployment, 0);
+}
+
+#[test]
+fn a_resharding_leaves_no_roster_behind() {
+    let deployment = start(UpstreamKind::Cluster, GRACE);
+    acquire_for(&deployment, 0, "held", 600_000);
+    let cluster = deployment.upstream.cluster();
+    let count_rosters = || -> usize {
+        cluster.servers[..3].iter().map(|master| master.wire().run("KEYS lockgate:nodes*").items().len()).sum()
+    };
+    for slot in (0..3).filter_map(Slot::from_number) {
+        let key = &format!("{{{}}}", slot.hash_tag());
+        cluster.move_slot(key, HEALTHY, MoveKind::KeyByKey);
+        (0..2).for_each(|node| _ = deployment.await_grants(node));
+    }
+    eventually("each master has its roster and its register", || (count_rosters() <= 6).then_some(()));
+}
+
+/// A resharding begins with a master's lowest slots, which have its roster. The locks are in other slots.
+#[test]
+fn the_locks_of_a_node_that_is_killed_during_a_resharding_survive_an_empty_restart() {
+    let mut deployment = start(UpstreamKind::Cluster, "");
+    let cluster = deployment.upstream.cluster();
+    let locks: Vec<(String, &str)> = (0..)
+        .map(|number| (format!("job:{number}"), if number % 2 == 0 { "60000" } else { "600000" }))
+        .filter(|(key, _)| (1000..5000).contains(&Slot::for_key(key.as_bytes()).number()))
+        .take(124)
+        .collect();
+    let (mut owner, granted_at) = (deployment.client(0), Instant::now());
+    locks.iter().for_each(|(key, ttl)| _ = owner.call(&["LOCK.ACQUIRE", key, "ann", "TTL", ttl]).int());
+    acquire_for(&deployment, 0, "held", 600_000);
+    let mut resharding = std::process::Command::new("redis-cli")
+        .args(["--cluster", "reshard", &cluster.servers[0].addr().to_string(), "--cluster-yes"])
+        .args(["--cluster-from", &cluster.id(0), "--cluster-to", &cluster.id(1), "--cluster-slots", "200"])
+        .stdout(std::process::Stdio::null())
+        .spawn()
+        .unwrap();
+    let mut source = cluster.servers[0].side_wire();
+    eventually("the first slot has moved", || {
+        source.run(&format!("EXISTS {KEY_IN_FIRST_SLOT}")).is_error("MOVED").then_some(())
+    });
+    deployment.nodes[0].kill();
+    assert!(resharding.wait().unwrap().success());
+    let mut rival = deployment.client(1);
+    eventually("the node is missed", || (rival.run("LOCK.NODES").items().len() == 1).then_some(()));
+    source.run("CLUSTER SAVECONFIG");
+    deployment.upstream.fail(Failure::EmptyRestart);
+
+    // The short leases may be under a guard, and the long ones are restored.
+    let _ = ask_until_decided(&mut rival, &key("free"));
+    for (key, ttl) in &locks {
+        let is_granted = matches!(rival.try_call(&["LOCK.ACQUIRE", key, "rival"]), Ok(Reply::Int(_)));
+        let has_expired = granted_at.elapsed() >= Duration::from_millis(ttl.parse().unwrap());
+        assert!(!is_granted || has_expired, "'{key}' is granted twice");
+    }
+    for (key, ttl) in locks.iter().filter(|(_, ttl)| *ttl == "600000") {
+        assert_eq!(rival.call(&["LOCK.EXTEND", key, "ann", ttl]), Reply::Int(1), "{key}");
+    }
+}
+
+#[test]
+fn a_node_that_cannot_see_failovers_grants_nothing_and_forwards_data() {
+    let server = RedisServer::start();
+    server.wire().run("ACL SETUSER default -info");
+    let node = Lockgate::for_server_with(&server, &format!("{LONG_GUARD}{GRACE}"));
+    node.await_log("does not show its failovers");
+    let mut client = Client::new(&node);
+    let refusal = client.try_call(&["LOCK.ACQUIRE", "job", "ann"]).unwrap_err();
+    assert!(refusal.starts_with("UNAVAILABLE") && refusal.contains("could not register"), "{refusal}");
+    assert_eq!(client.run("SET data 1").text(), "OK");
+}
+
+#[test]
+fn the_embedded_server_syncs_every_write_instead_of_a_guard() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Lockgate::serve(&[], Some(&format!("data_dir = {:?}\n{LONG_GUARD}", folder.path())));
+    let mut client = Client::new(&node);
+    ask_until_decided(&mut client, "job").unwrap();
+    assert_eq!(client.run("CONFIG GET appendfsync").items()[1].text(), "always");
+}
+
+/// Kills a master and the node of a fresh lock `count` times. Returns how often a rival got the lock within its lease.
+fn count_second_holders(topology: UpstreamKind, config: &str, lease: Duration, count: usize) -> usize {
+    let mut deployment = start(topology, &format!("{config}{GRACE}"));
+    let is_granted_twice = |round: &usize| {
+        let (name, node) = (format!("job:{round}"), round % 2);
+        deployment.await_discovery();
+        (0..2).for_each(|node| _ = deployment.await_grants(node));
+        deployment.upstream.stop_replication();
+        let sent_at = Instant::now();
+        assert!(
+            deployment.client(node).run(&format!("LOCK.ACQUIRE {} ann TTL {}", key(&name), lease.as_millis())).int()
+                > 0
+        );
+        deployment.nodes[node].kill();
+        deployment.upstream.fail(if fastrand::bool() { Failure::Crash } else { Failure::EmptyRestart });
+        // The rival asks the survivor, or the node that has come back.
+        let asked = if fastrand::bool() { node } else { 1 - node };
+        (asked == node).then(|| deployment.restart_node(node));
+        let mut rival = deployment.client(asked);
+        poll_until(FAILOVER_TIMEOUT, || ask_until_decided(&mut rival, &key(&name)).ok()).expect("the guard ends");
+        let is_granted_twice = sent_at.elapsed() < lease;
+        deployment.upstream.repair();
+        (asked != node).then(|| deployment.restart_node(node));
+        is_granted_twice
+    };
+    (0..count).filter(is_granted_twice).count()
+}
+
+/// A new node waits for the survivor, as it does by default.
+const COLD_START_WAIT: &str = "failover.cold_start_wait = true\n";
+
+#[test]
+fn a_guard_ends_when_the_lost_lease_has_ended() {
+    assert_eq!(count_second_holders(UpstreamKind::OneServer, COLD_START_WAIT, Duration::from_secs(4), 1), 0);
+}
+
+/// `LOCKGATE_FAILOVERS` sets the number of double failures, which the topologies share.
+#[test]
+#[ignore = "takes minutes; part of `make test-long`"]
+fn many_double_failures_give_no_second_holder() {
+    const LEASE: Duration = Duration::from_secs(8);
+    const CONTROL_COUNT: usize = 3;
+    let total: usize = std::env::var("LOCKGATE_FAILOVERS").map_or(100, |count| count.parse().unwrap());
+    let topologies = [UpstreamKind::OneServer, UpstreamKind::Sentinel, UpstreamKind::Cluster];
+    std::thread::scope(|scope| {
+        for topology in topologies {
+            scope.spawn(move || {
+                let count = total.div_ceil(topologies.len());
+                let control = count_second_holders(topology, "failover.reclaim = false\n", LEASE, CONTROL_COUNT);
+                let found = count_second_holders(topology, COLD_START_WAIT, LEASE, count);
+                println!("{topology:?}: {control} second holders in {CONTROL_COUNT} without recovery, {found} in {count} by default");
+                assert!(control > 0 && found == 0);
+            });
+        }
+    });
+}
