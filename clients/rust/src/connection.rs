@@ -73,6 +73,8 @@ struct State {
     watcher_count: usize,
     /// The commands without a reply, apart from the poll, which ends when another command arrives.
     unanswered_count: usize,
+    /// A task has chosen it for its next command, because it was idle.
+    is_claimed: bool,
     is_polling: bool,
     quiet_since: Instant,
     /// Counted in ticks, so that a blocked runtime is not taken for a silent node.
@@ -123,6 +125,7 @@ impl Connection {
             mailboxes: HashMap::new(),
             watcher_count: 0,
             unanswered_count: 0,
+            is_claimed: false,
             is_polling: false,
             quiet_since: Instant::now(),
             silent_s: 0,
@@ -162,12 +165,19 @@ impl Connection {
             state.quiet_since = Instant::now();
         }
         state.unanswered_count += 1;
+        state.is_claimed = false;
         let connection = self.clone();
         async move {
             let reply = connection.exchange(&command).await;
             connection.state.lock().unanswered_count -= 1;
             reply
         }
+    }
+
+    /// Whether the caller's next command will have it to itself. Tasks on other threads may be looking for an idle one too.
+    pub fn try_claim(&self) -> bool {
+        let mut state = self.state.lock();
+        state.unanswered_count == 0 && !state.is_retired && !std::mem::replace(&mut state.is_claimed, true)
     }
 
     pub fn has_unanswered_commands(&self) -> bool {

@@ -78,7 +78,10 @@ impl Session {
         let error = match &*last_failure {
             Some((failed_at, error)) if failed_at.elapsed() < RETRY_DELAY => error.clone(),
             _ => match self.open(role, None).await {
-                Ok(connection) => return Ok(connection),
+                Ok(connection) => {
+                    self.connections.lock().push(connection.clone());
+                    return Ok(connection);
+                }
                 Err(error) => last_failure.insert((Instant::now(), error)).1.clone(),
             },
         };
@@ -88,15 +91,15 @@ impl Session {
     /// A connection on which a command has to wait for no other, if possible not to the node `avoided`.
     pub async fn connect_spare(&self, role: Role, avoided: Option<&ConnectionAddr>) -> Result<Arc<Connection>, Error> {
         let _permit = self.opening_spares.acquire().await;
-        let idle = self.find(|connection| {
-            let is_idle = !connection.has_unanswered_commands() && !connection.is_retired();
-            is_idle && connection.role == role && Some(connection.address()) != avoided
-        });
+        let idle = self.find(|other| other.role == role && Some(other.address()) != avoided && other.try_claim());
         let is_full = || self.connections.lock().iter().filter(|other| other.role == role).count() >= CONNECTIONS_MAX;
         match idle {
             Some(connection) => Ok(connection),
             None if is_full() => self.connect(role).await,
-            None => self.open(role, avoided).await,
+            None => self.open(role, avoided).await.inspect(|connection| {
+                connection.try_claim();
+                self.connections.lock().push(connection.clone());
+            }),
         }
     }
 
@@ -159,10 +162,7 @@ impl Session {
                 () = sleep(STAGGER), if candidates.len() > 0 => continue,
             };
             match attempt {
-                Some(Ok(connection)) => {
-                    self.connections.lock().extend((role != Role::Private).then(|| connection.clone()));
-                    return Ok(connection);
-                }
+                Some(Ok(connection)) => return Ok(connection),
                 Some(Err(error)) => failure = failure.into_iter().chain([error]).reduce(Error::join),
                 None => return Err(failure.unwrap_or_else(|| Error::new(ErrorKind::Invalid, "no node is given"))),
             }
