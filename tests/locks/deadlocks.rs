@@ -77,7 +77,9 @@ fn reply_text(reply: &Reply) -> String {
 fn history(on: &Lockgate) -> Vec<(String, String, String)> {
     let entries = on.wire().run("LOCK.DEADLOCKS").items().to_vec();
     let text = |entry: &Reply, name: &str| entry.field(name).text();
-    entries.iter().map(|entry| (text(entry, "cycle"), text(entry, "victim"), text(entry, "policy"))).collect()
+    // An entry without a cycle only names the nodes that did not answer.
+    let deadlocks = entries.iter().filter(|entry| entry.field("cycle") != Reply::Nil);
+    deadlocks.map(|entry| (text(entry, "cycle"), text(entry, "victim"), text(entry, "policy"))).collect()
 }
 
 /// Asserts that no client gets a reply and no deadlock is reported for a while.

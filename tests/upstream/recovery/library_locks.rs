@@ -179,9 +179,12 @@ fn a_release_on_a_master_that_the_node_has_left_is_not_acknowledged() {
     deployment.upstream.stop_replication();
     client.set_nx("held", "token", LONG_MS);
     let mut old_master = deployment.upstream.master().side_wire();
+    // The protocol tells its link from those on which the pause blocks the node's own scripts.
+    releaser.run("HELLO 3");
     old_master.run("CLIENT PAUSE 600000 WRITE");
     releaser.ask(&["EVAL", RELEASE_SCRIPT, "1", &key("held"), "token"]);
-    deployment.upstream.master().await_blocked("eval", 1);
+    let is_release = |line: &str| [" flags=b", " cmd=eval ", " resp=3"].iter().all(|field| line.contains(field));
+    eventually("the release is blocked", || old_master.run("CLIENT LIST").text().lines().any(is_release).then_some(()));
     deployment.upstream.promote_replica();
     deployment.upstream.move_name();
     // The watch link reconnects, and so finds the new master.

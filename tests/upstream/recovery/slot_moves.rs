@@ -177,12 +177,10 @@ fn nodes_recover_together_while_the_lowest_slot_is_migrating() {
     deployment.pause(0);
     deployment.begin_recovery();
     let mut master = deployment.upstream.master().side_wire();
-    let roster = master.run("KEYS lockgate:nodes*").items()[0].text();
-    let fields = master.run(&format!("HKEYS {roster}"));
-    assert!(
-        fields.items().iter().any(|field| field.text().starts_with("node:n0:")),
-        "the round waits for the paused node"
-    );
+    let rosters = master.run("KEYS lockgate:nodes*");
+    let mut fields =
+        rosters.items().iter().flat_map(|roster| master.run(&format!("HKEYS {}", roster.text())).items().to_vec());
+    assert!(fields.any(|field| field.text().starts_with("node:n0:")), "the round waits for the paused node");
     deployment.resume(0);
     b.assert_held("held", "ann");
 }

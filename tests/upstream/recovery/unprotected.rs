@@ -137,6 +137,12 @@ fn without_recovery_a_lost_lock_is_lost_and_nobody_waits() {
     assert_eq!(a.stat("reclaimed"), 0);
 }
 
+/// On a cluster, the master's register has a name of the same form.
+fn find_roster(master: &mut lockgate_testkit::Wire) -> Option<String> {
+    let keys = master.run("KEYS lockgate:nodes*");
+    keys.items().iter().map(Reply::text).find(|key| master.run(&format!("HEXISTS {key} round")) == Reply::Int(1))
+}
+
 /// Waits until the mark of a node on the master counts this many leases.
 fn await_marked_leases(deployment: &Deployment, count: usize) {
     let mut master = deployment.upstream.master().side_wire();
@@ -144,7 +150,7 @@ fn await_marked_leases(deployment: &Deployment, count: usize) {
         mark[0].text().starts_with("mark:") && mark[1].text().split(' ').nth(2) == Some(&count.to_string())
     };
     eventually("a mark counts the leases", || {
-        let roster = master.run("KEYS lockgate:nodes*").items().first()?.text();
+        let roster = find_roster(&mut master)?;
         master.run(&format!("HGETALL {roster}")).items().chunks(2).any(counts).then_some(())
     });
 }
@@ -152,7 +158,7 @@ fn await_marked_leases(deployment: &Deployment, count: usize) {
 /// Gives a crashed node a count of leases that have no stored names, as if it had granted them just before.
 fn mark_unnamed_leases(deployment: &Deployment, count: usize, until_unix_ms: u64) {
     let mut master = deployment.upstream.master().side_wire();
-    let roster = master.run("KEYS lockgate:nodes*").items()[0].text();
+    let roster = find_roster(&mut master).unwrap();
     for field in master.run(&format!("HKEYS {roster}")).items().iter().map(Reply::text) {
         if field.starts_with("mark:n0:") {
             let value = format!("999999999999 0 {count} {until_unix_ms} {count} {until_unix_ms} 0");
