@@ -23,7 +23,7 @@ pub async fn survive<C: LockClient>(addresses: &[String], lease_ms: u64) -> Resu
     let (mut holder, mut held) = (C::connect(addresses, lease_ms).await?, Vec::new());
     println!("connected");
     let acquire = async {
-        for key in 0.. {
+        for key in 0..=u32::MAX {
             // Calls fail during the failover. Only those that were answered count.
             held.extend(holder.acquire(key).await.ok().map(|guard| (key, guard)));
             tokio::time::sleep(NEW_LOCK_INTERVAL).await;
