@@ -32,6 +32,25 @@ fn a_master_that_hangs_delays_only_its_own_keys() {
 }
 
 #[test]
+fn a_call_behind_one_for_a_master_that_hangs_can_be_repeated_on_another_connection() {
+    let cluster = Cluster::with(ServerKind::Redis70, 2, false, &NO_FAILOVER);
+    let lockgate = cluster.lockgate_with("links.reply_timeout = '600s'");
+    let (mut first, [hung, free]) = (lockgate.wire(), [0, 1].map(|at| cluster.key_on(at, "k")));
+    for key in [&hung, &free] {
+        first.run(&format!("LOCK.ACQUIRE {{{key}}}earlier ann")).int();
+    }
+    cluster.servers[0].freeze();
+    first.ask_line(&format!("LOCK.ACQUIRE {hung} ann"));
+    first.ask_line(&format!("LOCK.ACQUIRE {free} ann TTL 600000"));
+    let mut master = cluster.servers[1].side_wire();
+    eventually("it has run", || (master.run(&format!("EXISTS {free}")).int() == 1).then_some(()));
+    let fence = lockgate.wire().run(&format!("LOCK.ACQUIRE {free} ann TTL 600000")).int();
+    cluster.servers[0].thaw();
+    first.reply();
+    assert_eq!(first.reply().int(), fence);
+}
+
+#[test]
 fn a_lock_command_gives_up_on_a_master_that_hangs_and_each_master_has_its_breaker() {
     let mut cluster = Cluster::with(ServerKind::Redis70, 2, false, &NO_FAILOVER);
     let config = "[links]\nreply_timeout = '500ms'\nconnect_timeout = '1s'";

@@ -10,6 +10,7 @@ use crate::cluster::move_probe::MoveProbe;
 use crate::cluster::slot::Slot;
 use crate::connect::LinkKey;
 use crate::epoch::{AdmissionError, Epoch, SlotState, WriteEpoch};
+use crate::link::reply_slot::ExpectedReplies::{InOrder, Independent};
 use crate::link::reply_slot::{CallError, CallResult};
 use crate::link::scripts::PipelinePosition;
 use crate::link::{Link, MovePolicy};
@@ -463,9 +464,11 @@ impl Caller for LinkCaller {
 
     fn call_with_policy(&self, request: Vec<u8>, policy: MovePolicy) -> impl Future<Output = CallResult> + 'static {
         let (links, pool) = self.target.resolve();
+        // A session orders its lock calls' replies itself. One that waited for a hanging master would hold up its owner's next call.
+        let replies = if self.next_pipelined_link().is_some() { Independent } else { InOrder(1) };
         let link = self.take_link_for_next_command(&links, &pool);
         let marked = link.as_ref().ok().filter(|_| policy != MovePolicy::Wait).cloned();
-        let reply = call_several_on_link(links, link, &request, 1, self.pinned_epochs_left);
+        let reply = call_several_on_link(links, link, &request, replies, self.pinned_epochs_left);
         if let Some(cluster) = marked.as_deref().and_then(Link::cluster_router) {
             cluster.set_move_policy(policy);
         }
@@ -477,7 +480,7 @@ impl Caller for LinkCaller {
         let (links, pool) = self.target.resolve();
         let link = self.take_link_for_next_command(&links, &pool);
         let epochs_left = epochs_left(&links);
-        Some(call_several_on_link(links, link, requests, count, epochs_left))
+        Some(call_several_on_link(links, link, requests, InOrder(count), epochs_left))
     }
 
     fn wait_for_replicas(

@@ -21,8 +21,22 @@ pub(crate) type CallResult = Result<Vec<u8>, CallError>;
 /// Size limit of a buffered reply. The largest reply that Lockgate requests is that of `COMMAND DOCS`.
 const REPLY_MAX_BYTES: usize = 64 << 20;
 
+#[derive(Clone, Copy)]
+pub(crate) enum ExpectedReplies {
+    InOrder(u32),
+    /// One, which need not wait for the replies to earlier requests.
+    Independent,
+}
+
+impl ExpectedReplies {
+    pub fn count(self) -> u32 {
+        if let ExpectedReplies::InOrder(count) = self { count } else { 1 }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct ReplySlot {
+    is_independent: bool,
     bytes: RefCell<Vec<u8>>,
     is_too_long: Cell<bool>,
     /// How many replies are expected besides the next one.
@@ -35,8 +49,9 @@ pub(crate) struct ReplySlot {
 }
 
 impl ReplySlot {
-    pub fn expecting(replies: u32) -> ReplySlot {
-        ReplySlot { further_replies: Cell::new(replies - 1), ..ReplySlot::default() }
+    pub fn expecting(replies: ExpectedReplies) -> ReplySlot {
+        let is_independent = matches!(replies, ExpectedReplies::Independent);
+        ReplySlot { is_independent, further_replies: Cell::new(replies.count() - 1), ..ReplySlot::default() }
     }
 
     #[inline]
@@ -63,7 +78,16 @@ impl ReplySlot {
 }
 
 impl ReplySink for ReplySlot {
+    fn preview(&self, reply: &[u8]) {
+        if self.is_independent {
+            self.complete(Ok(reply.to_vec()));
+        }
+    }
+
     fn deliver(&self, bytes: &[u8], completed: u32) {
+        if self.is_complete.get() {
+            return;
+        }
         let mut collected = self.bytes.borrow_mut();
         if collected.len() + bytes.len() > REPLY_MAX_BYTES {
             self.is_too_long.set(true);

@@ -7,6 +7,8 @@ use std::task::Waker;
 pub trait ReplySink {
     /// Delivers the next reply bytes. `completed` is the number of replies that end in them. The implementation must not send on a link.
     fn deliver(&self, bytes: &[u8], completed: u32);
+    /// In a cluster, shows a short reply as soon as it arrives, although [`Self::deliver`] has to wait for those of other masters.
+    fn preview(&self, _reply: &[u8]) {}
     /// Called when the bytes that were just delivered end in the middle of a reply.
     fn note_partial_reply(&self) {}
     /// Called after a series of deliveries, so that the sink can write them out.

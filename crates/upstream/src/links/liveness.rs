@@ -13,7 +13,7 @@ use super::error::LinkOrUnavailable;
 use super::reachability::Reachability;
 use crate::connect::kill::SuspectLink;
 use crate::connect::{ConnectError, HandshakeMode};
-use crate::link::reply_slot::{CallError, CallResult, ReplySlot};
+use crate::link::reply_slot::{CallError, CallResult, ExpectedReplies, ReplySlot};
 use crate::link::{ClusterRouter, Link, ReplySink};
 use crate::wire::{is_busy_error, is_max_clients_error};
 
@@ -44,26 +44,26 @@ pub(crate) fn call_on_link(
     link: LinkOrUnavailable,
     request: &[u8],
 ) -> impl Future<Output = CallResult> + use<> {
-    call_several_on_link(owner, link, request, 1, None)
+    call_several_on_link(owner, link, request, ExpectedReplies::InOrder(1), None)
 }
 
-/// Like [`call_on_link`], for `count` commands and all their replies. Commands that a cluster's master has admitted have `epochs_left`
+/// Like [`call_on_link`], for several commands and all their replies. Commands that a cluster's master has admitted have `epochs_left`
 /// (see [`ClusterRouter::send_own_to_recovered`]).
 pub(crate) fn call_several_on_link(
     owner: Rc<dyn LinkOwner>,
     link: LinkOrUnavailable,
     request: &[u8],
-    count: u32,
+    replies: ExpectedReplies,
     epochs_left: Option<u64>,
 ) -> impl Future<Output = CallResult> + use<> {
-    let slot = Rc::new(ReplySlot::expecting(count));
+    let slot = Rc::new(ReplySlot::expecting(replies));
     let sent = link.map(|link| {
         let sink: Rc<dyn ReplySink> = slot.clone();
         match (link.cluster_router(), epochs_left) {
             (Some(stream), Some(epochs_left)) => stream.send_own_to_recovered(request, &sink, epochs_left),
             // Fail immediately instead of waiting for an unavailable cluster node.
             (Some(stream), None) => stream.send(request, &sink, true),
-            (None, _) => link.send(request, &sink, count),
+            (None, _) => link.send(request, &sink, replies.count()),
         }
         (link.socket_read_count(), link)
     });

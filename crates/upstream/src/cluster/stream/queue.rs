@@ -375,6 +375,7 @@ impl ReplyQueue {
             {
                 *reply_state = ReplyState::Short(batch.replies.len()..batch.replies.len() + reply.len());
                 batch.replies.extend_from_slice(reply);
+                batch.sink.preview(reply);
                 true
             }
             _ => false,
