@@ -14,7 +14,14 @@ from harness.load import Target, pipeline, redis_benchmark
 from harness.nodes import LEASE_MS, start_nodes
 from harness.report import judged, table
 from harness.rounds import Figures, Rounds, tell
-from servers.topologies import SLOTS, Cluster, OneServer, Topology, WithSentinel, key_slot
+from servers.topologies import (
+    SLOTS,
+    Cluster,
+    OneServer,
+    Topology,
+    WithSentinel,
+    key_slot,
+)
 from servers.wire import request
 
 MIN_RATE_RATIO = 0.7
