@@ -77,8 +77,8 @@ def _key_of_each_slot() -> list[str]:
 
 def _use_all_slots(port: int) -> None:
     """The first lock in a slot also creates its counter, and checks the master for that."""
-    for command in ("LOCK.ACQUIRE", "LOCK.RELEASE"):
-        pipeline(port, (request(command, key, "owner") for key in _key_of_each_slot()), b":")
+    for name in ("LOCK.ACQUIRE", "LOCK.RELEASE"):
+        pipeline(port, (request(name, key, "owner") for key in _key_of_each_slot()), b":")
 
 
 def _sample(options: Options, upstream: Upstream, topology: Topology, depth: int, load: str) -> Figures:
