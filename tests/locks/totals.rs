@@ -114,8 +114,6 @@ fn a_wait_that_alternates_between_nodes_or_sleeps_in_blpop_is_counted_once() {
         (fixture.client(0), fixture.client(1), [0, 1].map(|at| fixture.client(at)));
     let set_nx = |name: &str| format!("SET lock:{name} 0123456789abcdef NX PX 600000");
     ["lock:sleeping", "lock:polling", "repeating"].iter().for_each(|key| _ = holder.acquires(key, "ann"));
-    // A node begins to report its waits with its first sweep after it has met a peer.
-    std::thread::sleep(std::time::Duration::from_secs(1));
     assert_eq!(sleeper.run(&set_nx("sleeping")), Reply::Nil);
     sleeper.ask_line("BLPOP signal 6");
     for turn in 0..8 {

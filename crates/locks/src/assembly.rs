@@ -81,7 +81,6 @@ impl Locks {
             is_blocked: &|session_id| self.node.sessions.state_of(session_id) == SessionState::Blocked,
         };
         loop {
-            stream.set_has_peers(!self.node.membership.is_alone());
             tokio::time::sleep(SILENT_END_INTERVAL).await;
             for notices in holds.take_notices().into_iter().filter(|_| !self.node.membership.is_alone()) {
                 self.node.rpc.broadcast(&RpcRequest::HoldNotices { notices });
@@ -100,7 +99,7 @@ impl Locks {
                 let [first_us, last_us] = [first_at, last_at].map(|at| origin_us + at.0);
                 WaitNotice { key, owner: owner.into(), first_us, last_us, has_ended }
             };
-            if !reports.is_empty() {
+            if !reports.is_empty() && !self.node.membership.is_alone() {
                 self.node
                     .rpc
                     .broadcast(&RpcRequest::WaitNotices { notices: reports.into_iter().map(to_notice).collect() });

@@ -86,11 +86,6 @@ impl EventStream {
         self.waits.end_silent(now, clients, &*self.listener);
     }
 
-    /// Without peers, no reports are kept.
-    pub fn set_has_peers(&self, has_peers: bool) {
-        self.waits.reports.set_has_peers(has_peers);
-    }
-
     /// Resolves with what is due to the other nodes, which can be nothing.
     pub async fn next_wait_reports(&self) -> Vec<WaitReport> {
         self.waits.reports.wait_for_report().await;

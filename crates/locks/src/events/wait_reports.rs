@@ -1,7 +1,5 @@
 //! What this node has yet to tell its peers about waits. A client behind a load balancer can make each attempt through another node.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -38,16 +36,11 @@ struct Queue {
 
 #[derive(Debug, Default)]
 pub(super) struct WaitReports {
-    has_peers: AtomicBool,
     queue: Mutex<Queue>,
     pushed: Notify,
 }
 
 impl WaitReports {
-    pub fn set_has_peers(&self, has_peers: bool) {
-        self.has_peers.store(has_peers, Ordering::Relaxed);
-    }
-
     pub fn reset_limit(&self) {
         self.queue.lock().first_attempt_count = 0;
     }
@@ -58,15 +51,12 @@ impl WaitReports {
             *count += 1;
             *count <= FIRST_ATTEMPTS_PER_SWEEP_MAX
         };
-        if self.has_peers.load(Ordering::Relaxed) && has_room() {
+        if has_room() {
             self.push(report);
         }
     }
 
     pub fn push(&self, report: impl FnOnce() -> WaitReport) {
-        if !self.has_peers.load(Ordering::Relaxed) {
-            return;
-        }
         let (report, mut queue) = (report(), self.queue.lock());
         if queue.bytes + report.size_bytes() <= QUEUED_BYTES_MAX {
             queue.bytes += report.size_bytes();

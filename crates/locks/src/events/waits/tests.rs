@@ -29,7 +29,6 @@ impl Listener for Recorder {
 /// The events of `calls` on two nodes, whose reports arrive every `delay_ms`. `owner` gets the start of a call.
 fn run(owner: impl Fn(u64) -> String, is_library: bool, calls: &[Call], delay_ms: u64) -> String {
     let (nodes, recorder, keys) = ([Waits::default(), Waits::default()], Recorder::default(), [LockKey::new(0, b"k")]);
-    nodes.iter().for_each(|node| node.reports.set_has_peers(true));
     let at = |ms| MonotonicTime::default().plus_ms(ms);
     let node_of = |connection| usize::from(connection >= REMOTE);
     let last_ms = calls.last().unwrap().2;

@@ -3,11 +3,10 @@
 use super::excuses::MAX_TRIPS;
 use super::holds::{Hold, HoldId};
 use super::{
-    AcquireRequest, Attention, Call, Checker, ClientId, EndedCall, Key, POSITION_RETENTION_US, PROPAGATION_US,
-    RECOVERY_US, ReleaseIntent, RunId, format_keys,
+    AcquireRequest, Attention, Call, Checker, ClientId, EndedCall, Key, POSITION_AFTER_TIMEOUT_US,
+    POSITION_RETENTION_US, PROPAGATION_US, RECOVERY_US, ReleaseIntent, RunId, format_keys,
 };
 
-const POSITION_AFTER_TIMEOUT_US: u64 = 1_000_000;
 /// A deadlock victim must have been in a cycle within this time.
 const VICTIM_CYCLE_WINDOW_US: u64 = 1_000_000;
 

@@ -45,6 +45,7 @@ const RECOVERY_US: u64 = 5_000_000;
 const PROPAGATION_US: u64 = 700_000;
 /// How long a queue position can outlive its call. A node reserves it for five seconds.
 const POSITION_RETENTION_US: u64 = 5_000_000 + PROPAGATION_US;
+pub const POSITION_AFTER_TIMEOUT_US: u64 = 1_000_000;
 
 /// The parameters of an acquire call.
 #[derive(Debug, Clone)]

@@ -3,6 +3,7 @@
 use super::LIMIT;
 use super::history::{Call, Check, History, Hold, Lease, Outcome, excludes};
 use crate::limits::Limit;
+use crate::process::checker::POSITION_AFTER_TIMEOUT_US;
 use lockgate_core::mode::LockMode;
 
 impl History {
@@ -104,6 +105,18 @@ impl History {
         }
     }
 
+    /// When the wait began whose position `call` may have. An owner keeps it for a second after a timeout.
+    fn arrival_us(&self, call: &Call) -> u64 {
+        let has_left_position = |earlier: &&Call| {
+            let kept_us = POSITION_AFTER_TIMEOUT_US + self.propagation_us();
+            (earlier.key, &earlier.owner, earlier.run) == (call.key, &call.owner, call.run)
+                && earlier.wait_ms > 0
+                && earlier.sent_us < call.sent_us
+                && matches!(earlier.end, Some((at_us, Outcome::Refused)) if call.sent_us < at_us + kept_us)
+        };
+        self.calls.iter().find(has_left_position).map_or(call.sent_us, |earlier| self.arrival_us(earlier))
+    }
+
     /// Checks that no grant has passed an earlier waiter of at least its priority, unless both are shared. So no request can starve.
     pub fn check_order(&self) {
         let margin_us = self.propagation_us();
@@ -119,11 +132,12 @@ impl History {
             if self.calls.iter().any(may_have_left_hold) {
                 continue;
             }
+            let arrival_us = self.arrival_us(granted);
             let is_passed = |waiter: &&Call| {
                 waiter.key == granted.key
                     && waiter.level >= granted.level
                     && (waiter.mode, granted.mode) != (LockMode::SHARED, LockMode::SHARED)
-                    && waiter.sent_us + margin_us < granted.sent_us
+                    && waiter.sent_us + margin_us < arrival_us
                     && match waiter.end {
                         // Fences start lower again if their counter is lost.
                         Some((at_us, Outcome::Granted(later))) => later > fence && at_us >= granted.sent_us,
