@@ -170,3 +170,15 @@ fn a_hold_that_is_renewed_or_ended_through_another_node_is_counted_once() {
         assert!(kind(&fixture, key).field("held").int() > lease_ms, "{key}");
     }
 }
+
+#[test]
+fn an_expired_hold_is_shown_after_its_node_has_ended_the_next_one() {
+    let fixture = two_nodes("nodes.timeout = '60s'");
+    let (mut first, mut second) = (fixture.client(0), fixture.client(1));
+    first.run("LOCK.ACQUIRE k ann TTL 1000").int();
+    second.run("LOCK.ACQUIRE k bob TTL 600000 WAIT 60000").int();
+    assert_eq!(first.run("LOCK.FORCE k"), Reply::Int(1));
+    await_metric(&fixture, "lock_hold_seconds_count", 2.0);
+    let has_expired = |event: &Reply| event.field("event").text() == "expired" && event.field("owner").text() == "ann";
+    eventually("the history has it", || first.run("LOCK.HISTORY k").items().iter().any(has_expired).then_some(()));
+}

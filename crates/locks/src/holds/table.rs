@@ -349,11 +349,16 @@ impl HoldTable {
         let is_later = |hold: &HoldRecord| {
             hold.id.fence().zip(id.and_then(HoldId::fence)).is_some_and(|(recorded, ended)| recorded.0 > ended.0)
         };
-        let Some(hold) = records.get(hash).filter(|hold| !is_later(hold)) else { return EndedHoldStatus::Unknown };
+        let Some(hold) = records.get_mut(hash).filter(|hold| !is_later(hold)) else { return EndedHoldStatus::Unknown };
         let mut status = EndedHoldStatus::Unknown;
         if id.is_none_or(|id| id == hold.id) && !hold.is_ended() {
             status = self.report_end(key, hold, now);
             unreleased.take(hash, hold);
+        } else if !hold.is_ended() {
+            // Another node has granted the ended hold after this one.
+            self.ends.record(hash, hold, now);
+            let is_expired = hold.lapsed_at(now).is_some();
+            unreleased.note(hash, hold, is_expired, now);
         }
         shard.end(hash);
         status
