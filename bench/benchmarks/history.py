@@ -1,6 +1,7 @@
 """Measures `LOCK.HISTORY` of one key through two nodes, with and without a full audit log."""
 
 import argparse
+import itertools
 import tempfile
 import time
 from collections.abc import Iterator
@@ -16,14 +17,15 @@ from harness.rounds import Figures, Rounds
 from servers.topologies import OneServer
 from servers.wire import Connection, request
 
-CALLS = 100
+CALLS = 11
 LOGS = {"no audit log": False, "a full audit log": True}
 
 
 def _holds(name: str, count: int) -> Iterator[bytes]:
-    for number in range(count):
-        yield request("LOCK.ACQUIRE", f"{name}:{number}", OWNER)
-        yield request("LOCK.RELEASE", f"{name}:{number}", OWNER)
+    """A release right behind its acquire would wait for that one's reply."""
+    for numbers in itertools.batched(range(count), 1000, strict=False):
+        for call in ("LOCK.ACQUIRE", "LOCK.RELEASE"):
+            yield from (request(call, f"{name}:{number}", OWNER) for number in numbers)
 
 
 def _time_ms(connection: Connection, key: str) -> float:

@@ -14,13 +14,24 @@ from harness.load import pipeline
 from harness.nodes import FAIR, LEASE_MS, OWNER, start_nodes
 from harness.report import table
 from harness.rounds import Figures, Rounds
+from servers.redis_servers import Server
 from servers.topologies import OneServer
 from servers.wire import Connection, request
 
 LOCKS = 20
 POPULATE_TIMEOUT_S = 300
+# Longer than a new node waits before it scans.
+QUIET_S = 6
 # The arguments of the nodes, and the keys of a library's locks.
 RULES = {"default rules": ((), "lock:order:{}"), "`--fair '*'`": (FAIR, "order:{}")}
+
+
+def _await_start_scans(redis: Server) -> None:
+    """Nodes scan the keys after their start, whether or not a dashboard is open."""
+    earlier = None
+    while (scans := redis.info("commandstats").get("cmdstat_scan", "")) != earlier:
+        earlier = scans
+        time.sleep(QUIET_S)
 
 
 def _sample(options: Options, rules: str, cache_keys: int, seconds: int) -> Figures:
@@ -39,6 +50,7 @@ def _sample(options: Options, rules: str, cache_keys: int, seconds: int) -> Figu
         def totals() -> Figures:
             return {"commands": int(redis.info("stats")["total_commands_processed"]), "cpu_ms": machine.cpu_us([redis]) / 1e3}
 
+        _await_start_scans(redis)
         before = totals()
         with open_dashboards([nodes[0].admin_port], nodes[0].folder) as dashboards:
             time.sleep(seconds)
