@@ -222,6 +222,10 @@ fn names_leave_the_memory_of_a_nearly_full_master_to_its_data() {
     acquire_many(&deployment.nodes[0], LOCKS);
     deployment.nodes[0].await_log("the master has no room for the names of some leases");
     assert_eq!(deployment.client(0).run("SET data 1").text(), "OK");
+    // That warning can come before the last grant, which the node counts a moment later.
+    eventually("the node has counted all its leases", || {
+        roster_field(&deployment, "mark", 0).filter(|(_, mark)| mark[2] == LOCKS.to_string())
+    });
     deployment.nodes[0].kill();
     let mut client = deployment.client(1);
     let protected = count_taken_over(&deployment.nodes[1]);
