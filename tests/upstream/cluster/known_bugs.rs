@@ -186,7 +186,8 @@ fn a_command_does_not_overtake_one_whose_keys_have_partly_moved() {
         &["MSET #a 1 #b 1"],
         &["EVAL return(redis.call('SET',KEYS[1],1)) 2 #a #b"],
     ];
-    let later: [&[&str]; 2] = [&["INCR #a"], &["MULTI", "INCR #a", "EXEC"]];
+    let later: [&[&str]; 3] =
+        [&["INCR #a"], &["MULTI", "INCR #a", "EXEC"], &["EVAL return(redis.call('INCR',KEYS[1])) 1 #a"]];
     for (number, (earlier, later)) in earlier.iter().flat_map(|one| later.map(|other| (one, other))).enumerate() {
         let tag = format!("{{{}}}", cluster.key_on(0, &format!("k{number}-")));
         assert_eq!(ann.run(&format!("MSET {tag}a 10 {tag}b 10")), OK());

@@ -1,12 +1,10 @@
 //! Finds a command that could overtake an earlier one with several keys. No I/O.
 //!
 //! While a slot moves key by key, its old master postpones a command if it has only some of its keys. It would still run a later command on
-//! just those. That one therefore waits for the earlier reply. Scripts do not wait for one another, because those of a job queue share most of
-//! their keys, and each would cost a round trip.
+//! just those. That one therefore waits for the earlier reply.
 
 use lockgate_acl::Catalog;
 use lockgate_core::domain::{FastMap, LockKey};
-use lockgate_resp::commands::lock_writes::is_script_command;
 use lockgate_resp::protocol::args::args;
 use smallvec::SmallVec;
 
@@ -73,7 +71,6 @@ impl RequestKeys {
 
     /// `request` is a command, or all those of a transaction.
     fn read(catalog: &Catalog, mut request: &[u8]) -> RequestKeys {
-        let is_script = args(request).next().is_some_and(is_script_command);
         let mut hashes = SmallVec::<u64, 8>::new();
         while let Some(frame) = scan_request_frame(request) {
             let argv: SmallVec<&[u8], 8> = args(&request[..frame.len]).collect();
@@ -82,6 +79,6 @@ impl RequestKeys {
         }
         hashes.sort_unstable();
         hashes.dedup();
-        RequestKeys { group: if is_script { 0 } else { hashes.iter().fold(0, |group, hash| group ^ hash) }, hashes }
+        RequestKeys { group: hashes.iter().fold(0, |group, hash| group ^ hash), hashes }
     }
 }
