@@ -156,7 +156,7 @@ pub enum NoPermit {
         .left_ms.div_ceil(1000)
     )]
     RestartGuard { left_ms: u64 },
-    #[error("this node could not register its leases with the master and the other nodes")]
+    #[error("{}", lockgate_store::NO_PERMIT_REASON)]
     NoGrantor,
 }
 

@@ -1,6 +1,7 @@
 //! What the registers let this node grant and acknowledge, shared by the workers.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -11,6 +12,10 @@ use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::recovery::register::{GrantorState, LeaseStep, OpenPermit, Permit};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::ordered_watch as watch;
+
+/// How long a call waits for the registers. That leaves time for a peer that answers neither a copy nor a rise of the bound.
+pub const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
+pub const NO_PERMIT_REASON: &str = "this node could not register its leases with the master and the other nodes";
 
 #[derive(Debug)]
 pub struct GrantGate {
@@ -60,8 +65,8 @@ impl GrantGate {
         self.is_cluster
     }
 
-    fn slot_of(&self, key: &LockKey) -> u16 {
-        if self.is_cluster { Slot::for_key(key.lock_name()).number() } else { 0 }
+    fn slot_of(&self, key: &[u8]) -> u16 {
+        if self.is_cluster { Slot::for_key(key).number() } else { 0 }
     }
 
     /// Whether a `LOCK.*` lease of `lease_ms` on `key` may be acknowledged right now. Asking makes this node's bound cover it.
@@ -71,7 +76,7 @@ impl GrantGate {
         if self.request_open_permit(step) {
             Permit::Full
         } else {
-            self.state.lock().permit(self.slot_of(key), step, self.now())
+            self.state.lock().permit(self.slot_of(key.lock_name()), step, self.now())
         }
     }
 
@@ -98,7 +103,24 @@ impl GrantGate {
             return None;
         }
         let now = self.now();
-        self.state.lock().guard_end_in(self.slot_of(key), now).map(|until| until.micros_since(now).div_ceil(1000))
+        let until = self.state.lock().guard_end_in(self.slot_of(key.lock_name()), now)?;
+        Some(until.micros_since(now).div_ceil(1000))
+    }
+
+    /// Whether a recovery may have missed a lease of `key`, and it is not yet known whether a guard follows.
+    #[inline]
+    pub fn is_guard_undecided(&self, key: &[u8]) -> bool {
+        self.may_have_guard.load(Ordering::Acquire) && self.state.lock().undecided_slots().contains(self.slot_of(key))
+    }
+
+    pub async fn wait_for_guard_decision(&self, key: &[u8]) {
+        loop {
+            let changed = self.changed.notified();
+            if !self.is_guard_undecided(key) {
+                return;
+            }
+            changed.await;
+        }
     }
 
     pub fn read<T>(&self, read: impl FnOnce(&GrantorState) -> T) -> T {
@@ -119,7 +141,8 @@ impl GrantGate {
         // `change` has lowered the bound, and meanwhile a worker has acknowledged a lease under the former permit. The bound must be back
         // before the next plan.
         state.record_leases(self.used_steps.swap(0, Ordering::SeqCst), self.now());
-        self.may_have_guard.store(state.guard_status(now).is_some(), Ordering::Release);
+        let may_have_guard = state.guard_status(now).is_some() || !state.undecided_slots().is_empty();
+        self.may_have_guard.store(may_have_guard, Ordering::Release);
         drop(state);
         self.changed.notify_waiters();
         result

@@ -146,6 +146,14 @@ impl LeaseRegistry {
         self.grant_gate.as_ref()?.guard_left_ms(key)
     }
 
+    /// Whether a restart guard covers `key`, or may be about to.
+    #[inline]
+    pub fn may_be_guarded(&self, key: &LockKey) -> bool {
+        // In this order, because the guard is there before the decision ends.
+        self.grant_gate.as_ref().is_some_and(|gate| gate.is_guard_undecided(key.lock_name()))
+            || self.guard_left_ms(key).is_some()
+    }
+
     pub fn is_set_lock(&self, key: &LockKey) -> bool {
         (self.rules.policy_of)(&key.name).is_set_lock
     }

@@ -39,7 +39,7 @@ pub use companion::KeyLayout;
 pub use copy_progress::CopyProgress;
 pub use error::{ErrorKind, READONLY_ERROR, StoreError, UpstreamErrorReply};
 pub use fences::FenceAllocator;
-pub use grant_gate::GrantGate;
+pub use grant_gate::{GrantGate, NO_PERMIT_REASON, PERMIT_TIMEOUT};
 pub use group::{HoldSelection, LockHolds};
 pub use lease_registry::LeaseRegistry;
 pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};

@@ -76,7 +76,7 @@ pub fn begin(
         // The grant of the call before this one is not final until it is confirmed.
         || (follows_blocking_call && acquirer.grants.need_all_confirmation())
         || args.fence.is_some()
-        || acquirer.node.store.leases().guard_left_ms(key).is_some()
+        || acquirer.node.store.leases().may_be_guarded(key)
         || acquirer.node.settings.user_limits.has_lock_limit(user)
         || acquirer.keepalives.is_renewed(key, args.owner.as_bytes());
     if needs_future {

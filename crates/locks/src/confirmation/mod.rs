@@ -8,7 +8,6 @@ mod replicas;
 pub use replicas::{GuardedWrite, WrittenLease};
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use lockgate_core::domain::{LockKey, MonotonicTime, ReplicaRequirement};
 use lockgate_core::value::LockValue;
@@ -23,8 +22,6 @@ use permit::PermitRequest;
 
 /// The shortest interval between a waiter's attempts to have a grant confirmed.
 pub const UNCONFIRMED_RETRY_INTERVAL_MS: u64 = 200;
-/// How long a lease waits for its permit. That leaves time for a peer that answers neither a copy nor a rise of the bound.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Decides whether a lease that the master has written may be acknowledged.
 pub struct LeaseConfirmation {
@@ -99,7 +96,7 @@ impl LeaseConfirmation {
     async fn wait_for_permit(&self, request: PermitRequest<'_>, lease: WrittenLease<'_>) -> Result<(), Unconfirmed> {
         let left_count = || request.leases.gate().map(|epochs| epochs.left_count());
         let left_before = left_count();
-        request.wait(matches!(lease, WrittenLease::Granted { .. }), PERMIT_TIMEOUT).await?;
+        request.wait(matches!(lease, WrittenLease::Granted { .. })).await?;
         // The other nodes may have recovered the next master without this lease.
         if left_count() != left_before {
             return Err(NoPermit::NoGrantor.into());

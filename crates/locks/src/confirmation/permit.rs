@@ -1,12 +1,10 @@
 //! A `LOCK.*` lease is acknowledged only when the other nodes would miss it in a recovery: they have a copy of it, or know a bound that
 //! covers it. A new hold is acknowledged only outside a restart guard.
 
-use std::time::Duration;
-
 use lockgate_core::domain::LockKey;
 use lockgate_core::recovery::register::{Permit, SHORT_LEASE_MAX_MS};
 use lockgate_node::error::NoPermit;
-use lockgate_store::{GrantGate, LeaseRegistry};
+use lockgate_store::{GrantGate, LeaseRegistry, PERMIT_TIMEOUT};
 
 pub struct PermitRequest<'a> {
     pub gate: &'a GrantGate,
@@ -27,9 +25,10 @@ impl PermitRequest<'_> {
         self.lease_ms > SHORT_LEASE_MAX_MS && self.leases.copies().has_peers()
     }
 
-    /// Waits up to `limit` until the lease may be acknowledged.
-    pub async fn wait(&self, is_grant: bool, limit: Duration) -> Result<(), NoPermit> {
-        tokio::time::timeout(limit, self.wait_without_limit(is_grant)).await.unwrap_or(Err(NoPermit::NoGrantor))
+    /// Waits up to [`PERMIT_TIMEOUT`] until the lease may be acknowledged.
+    pub async fn wait(&self, is_grant: bool) -> Result<(), NoPermit> {
+        let permitted = tokio::time::timeout(PERMIT_TIMEOUT, self.wait_without_limit(is_grant));
+        permitted.await.unwrap_or(Err(NoPermit::NoGrantor))
     }
 
     async fn wait_without_limit(&self, is_grant: bool) -> Result<(), NoPermit> {

@@ -16,6 +16,7 @@ mod exclusion;
 mod failovers;
 mod faults;
 mod fence_order;
+mod guards;
 mod lease_loss;
 mod library_locks;
 mod modes;

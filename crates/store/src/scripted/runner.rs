@@ -18,6 +18,7 @@ use crate::companion::KeyLayout;
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
 use crate::freezes::Freezes;
+use crate::grant_gate::{NO_PERMIT_REASON, PERMIT_TIMEOUT};
 use crate::group::KnownGroups;
 use crate::lease_registry::{LeaseRegistry, Numbering, Receipt};
 use crate::reply::Reply;
@@ -58,6 +59,9 @@ pub struct ScriptRunner {
 pub enum Access {
     /// It may grant the lock, or needs a number.
     Grant,
+    /// It asks for a `LOCK.*` hold, so after a recovery it also waits until it is known whether a restart guard begins. A grant that had
+    /// to be undone would look like a later holder to a missing node that returns, which would then not restore its lock.
+    NativeGrant,
     /// It only reads, extends or ends a hold. During that wait it runs at once, and without a number, because a raised counter would hide
     /// from the earlier nodes what the master has lost.
     ExistingHold,
@@ -121,6 +125,13 @@ impl ScriptRunner {
             match caller.admission(key) {
                 Admission::Ungated => return Ok(Admitted { caller, epoch: None, was_held_back }),
                 Admission::Epoch(epoch) if epoch.is_open() => {
+                    let gate = self.leases.grant_gate().filter(|_| access == Access::NativeGrant);
+                    if let Some(gate) = gate.filter(|gate| gate.is_guard_undecided(key)) {
+                        waiting_since.get_or_insert_with(Instant::now);
+                        let decided = Box::pin(tokio::time::timeout(PERMIT_TIMEOUT, gate.wait_for_guard_decision(key)));
+                        decided.await.map_err(|_| CallError::Unavailable(NO_PERMIT_REASON.into()))?;
+                        continue;
+                    }
                     // The router would also notice that the move has ended, but only when the call has run.
                     if !(epoch.is_moving(key) && caller.has_move_ended(key).await) {
                         return Ok(Admitted { caller, epoch: Some(epoch), was_held_back });
@@ -158,18 +169,18 @@ impl ScriptRunner {
                 (Access::ExistingHold, _) => {
                     gate.start_waits.until_still_waiting(|wait| epoch.is_kept_closed_by(wait)).await
                 }
-                (Access::Grant, Some(deadline)) => {
+                (_, Some(deadline)) => {
                     tokio::time::sleep_until(deadline).await;
                     gate.start_waits.until_waiting(|wait| epoch.is_kept_closed_by(wait)).await;
                 }
-                (Access::Grant, None) => pending().await,
+                (_, None) => pending().await,
             }
         };
         tokio::select! {
             biased;
             () = start_wait => match access {
                 Access::ExistingHold => Ok(false),
-                Access::Grant => Err(CallError::Unavailable(START_WAIT_REASON.into()).into()),
+                Access::Grant | Access::NativeGrant => Err(CallError::Unavailable(START_WAIT_REASON.into()).into()),
             },
             decision = caller.wait_for_epoch(key, epoch.clone()) => decision.map(|()| true).map_err(|error| match error {
                 AdmissionError::Unavailable(why) => CallError::Unavailable(why).into(),
@@ -237,10 +248,10 @@ impl ScriptRunner {
         self.freezes.is_loaded() && !self.may_be_frozen(key) && !self.groups.contains(key)
     }
 
-    /// Whether a freeze or a restart guard covers `key`.
+    /// Whether a freeze or a restart guard may cover `key`.
     #[inline]
     pub fn may_be_frozen(&self, key: &LockKey) -> bool {
-        self.freezes.is_frozen(key) || self.leases.guard_left_ms(key).is_some()
+        self.freezes.is_frozen(key) || self.leases.may_be_guarded(key)
     }
 
     /// The keys for which other nodes may have waiters.

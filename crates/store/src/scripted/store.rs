@@ -51,7 +51,8 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
             let context = ScriptContext { min_trusted_fence: conditions.min_trusted_fence, ..input.context };
             Ok(self.encoder.encode_acquire(&GrantInput { context, ..*input }, attempt, known))
         };
-        let (reply, receipt) = self.run_with_group_if_needed((input.key, Access::Grant), encode).await?;
+        let access = access_for(candidates(input, Some(&attempt.value_spec)));
+        let (reply, receipt) = self.run_with_group_if_needed((input.key, access), encode).await?;
         let reply = self.decoder.decode_acquire(&reply?, input, attempt)?;
         self.runner.recorder(&receipt).acquire(input, attempt, &reply).map(|()| reply)
     }
@@ -59,14 +60,18 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     async fn hand_over(self, input: &'a GrantInput<'a>, task: &'a HandOverTask) -> Result<HandOverScriptReply> {
         let mut confirmed = None;
         self.note_shared_waiters(input);
+        let offer = if let HandOverTask::Confirm { offer, .. } = task { Some(&offer.value_spec) } else { None };
+        let access = match task {
+            HandOverTask::Undo(_) => Access::Grant,
+            _ => access_for(candidates(input, offer)),
+        };
         let encode = |_, may_have_group| {
-            let offer = if let HandOverTask::Confirm { offer, .. } = task { Some(&offer.value_spec) } else { None };
             let args;
             (args, confirmed) =
                 self.encoder.encode_hand_over(input, task, self.known_state(input, offer, may_have_group))?;
             Ok((&*script::HAND_OVER, args))
         };
-        let (reply, receipt) = self.run_with_group_if_needed((input.key, Access::Grant), encode).await?;
+        let (reply, receipt) = self.run_with_group_if_needed((input.key, access), encode).await?;
         let reply = self.decoder.decode_hand_over(&reply?, input, confirmed)?;
         self.runner.recorder(&receipt).hand_over(input, task, &reply).map(|()| reply)
     }
@@ -110,12 +115,22 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let current_fence = |key: &LockKey| {
             leases.read_lease(key.cached_hash(), key.db, &key.name, |value| Some(LockValue::parse(value)?.fence))?
         };
+        let mut is_guarded = false;
         let encode = |conditions: SendConditions| {
             conditions.ensure_not_abandoned(self.caller, first)?;
+            // A guard can begin while the call waits for a recovery, and this script knows no guards. Its keys share a slot.
+            is_guarded = leases.guard_left_ms(first).is_some();
+            if is_guarded {
+                return Err(CallError::Unavailable("a restart guard has begun".into()).into());
+            }
             let args = self.encoder.encode_acquire_all(input, conditions.min_trusted_fence, current_fence);
             Ok((&*script::ACQUIRE_ALL, args))
         };
-        let (reply, receipt) = self.runner.run_admitted(self.caller, (first, Access::Grant), encode).await?;
+        let outcome = self.runner.run_admitted(self.caller, (first, Access::NativeGrant), encode).await;
+        if is_guarded {
+            return Ok(AcquireAllReply::Blocked { key_index: 0, is_provisional: false });
+        }
+        let (reply, receipt) = outcome?;
         let reply = self.decoder.decode_acquire_all(&reply?, input.keys, input.value)?;
         self.runner.recorder(&receipt).acquire_all(input, &reply).map(|()| reply)
     }
@@ -217,7 +232,11 @@ impl<C: Caller> ScriptedStore<'_, C> {
             let context = ScriptContext { min_trusted_fence: conditions.min_trusted_fence, ..context };
             Ok((&*script::BATCH, self.encoder.encode_batch(calls, context, &self.runner.leases)))
         };
-        let outcome = self.runner.run_admitted(self.caller, (calls[0].key, Access::Grant), encode).await;
+        let access = access_for(calls.iter().filter_map(|call| match call.operation {
+            BatchOperation::Acquire(attempt) => Some(&attempt.value_spec),
+            BatchOperation::Release(..) => None,
+        }));
+        let outcome = self.runner.run_admitted(self.caller, (calls[0].key, access), encode).await;
         if !abandoned.is_empty() {
             return Ok(self.run_batch_without(calls, &abandoned, context).await);
         }
@@ -246,9 +265,8 @@ impl<C: Caller> ScriptedStore<'_, C> {
     /// A restart guard acts as a freeze on a script that could grant a `LOCK.*` hold, to the `caller` or to a waiter.
     #[inline]
     fn known_state(&self, input: &GrantInput<'_>, caller: Option<&ValueSpec>, may_have_group: bool) -> KnownLockState {
-        let offered = input.offered_waiters.iter().map(|offer| &offer.value_spec);
-        let is_guarded = self.runner.leases.guard_left_ms(input.key).is_some()
-            && caller.into_iter().chain(offered).any(|spec| !spec.is_set_nx());
+        let is_guarded =
+            self.runner.leases.may_be_guarded(input.key) && candidates(input, caller).any(|spec| !spec.is_set_nx());
         KnownLockState { is_frozen: is_guarded || self.runner.freezes.is_frozen(input.key), may_have_group }
     }
 
@@ -361,6 +379,18 @@ impl<C: Caller> ScriptedStore<'_, C> {
             }
         }
     }
+}
+
+/// The values of those to whom a script may grant the lock: its `caller`, and the waiters that `input` offers.
+#[inline]
+fn candidates<'a>(input: &'a GrantInput<'_>, caller: Option<&'a ValueSpec>) -> impl Iterator<Item = &'a ValueSpec> {
+    caller.into_iter().chain(input.offered_waiters.iter().map(|offer| &offer.value_spec))
+}
+
+/// The access of a script that asks for a hold with one of these values.
+#[inline]
+fn access_for<'a>(values: impl IntoIterator<Item = &'a ValueSpec>) -> Access {
+    if values.into_iter().all(ValueSpec::is_set_nx) { Access::Grant } else { Access::NativeGrant }
 }
 
 #[inline]

@@ -72,7 +72,11 @@ impl GrantorState {
                 });
             }
         }
-        if recovery.is_late || !recovery.silent_nodes.is_empty() {
+        let has_missed_node = recovery.is_late || !recovery.silent_nodes.is_empty();
+        if has_missed_node || !missing.is_empty() || !self.guards.is_empty() {
+            self.undecided_slots.extend_from(&recovery.slots);
+        }
+        if has_missed_node {
             // Another node may know more about the missing ones, and has to store its guards before this one grants.
             let affected = self
                 .registrations

@@ -59,6 +59,8 @@ pub struct GrantorState {
     registration_count: u64,
     pub(super) unreconciled: Vec<UnreconciledRecovery>,
     pub(super) recovery_count: u64,
+    /// The slots of the recoveries that may have missed leases, until this node and its peers have stored their guards.
+    pub(super) undecided_slots: SlotSet,
     pub(super) guards: Guards,
     /// Those of the known grantors that this node has seen alive.
     met_nodes: BTreeSet<String>,
@@ -182,7 +184,10 @@ impl GrantorState {
 
     /// Whether this node keeps its entries fresh. By default, one that grants nothing need not.
     pub(super) fn is_active(&self) -> bool {
-        self.is_strict || !self.recent.is_empty() || !self.guards.of_node(&self.name).0.is_empty()
+        self.is_strict
+            || !self.recent.is_empty()
+            || !self.undecided_slots.is_empty()
+            || !self.guards.of_node(&self.name).0.is_empty()
     }
 
     /// Whether the register has to be read at each interval, because a node has leases that a guard would have to cover.
@@ -241,7 +246,10 @@ impl GrantorState {
         debug_assert!(!self.is_strict || slots.is_none());
         let known = self.registrations.get_mut(&id).expect("a registration stays while its epoch is open");
         known.is_exempt = slots.is_some();
-        slots.inspect(|slots| known.slots.extend_from(slots));
+        if let Some(slots) = slots {
+            known.slots.extend_from(slots);
+            self.undecided_slots.subtract(slots);
+        }
     }
 
     /// Ends all guards, and returns how many of them stopped grants. The next updates remove them from the registers.
@@ -322,6 +330,17 @@ impl GrantorState {
         self.read(id, (register, trip), master);
         self.update_met_nodes(id, node);
         self.end_own_guards(node.now());
+        self.mark_guards_decided(id, node.now());
+    }
+
+    /// A permit for any lease shows that this node has read the guards which its peers have stored.
+    fn mark_guards_decided(&mut self, id: RegistrationId, now: MonotonicTime) {
+        let registration = &self.registrations[&id];
+        if !self.undecided_slots.is_empty() && registration.permits(0, now) {
+            let mut decided = registration.slots.clone();
+            self.unreconciled.iter().for_each(|recovery| decided.subtract(&recovery.slots));
+            self.undecided_slots.subtract(&decided);
+        }
     }
 
     fn commit(&mut self, id: RegistrationId, plan: Plan, master: &MasterFacts) {
@@ -423,6 +442,11 @@ impl GrantorState {
             until: ends.min().unwrap_or(MonotonicTime(u64::MAX)),
             steps: LeaseStep::all().filter(is_permitted).map(LeaseStep::bit).sum(),
         }
+    }
+
+    /// The slots in which a guard may be about to begin.
+    pub fn undecided_slots(&self) -> &SlotSet {
+        &self.undecided_slots
     }
 
     pub fn guard_end_in(&self, slot: u16, now: MonotonicTime) -> Option<MonotonicTime> {
