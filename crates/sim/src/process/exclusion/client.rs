@@ -113,13 +113,14 @@ impl Client {
     async fn convert_library_lock(&mut self) -> Option<Hold> {
         let (key, token) = (self.keys[0].clone(), self.token());
         let ttl_ms = self.rng.bool().then(|| self.draw_long_ttl_ms());
-        let until_us = ttl_ms.map_or(u64::MAX, |ttl_ms| self.run.now_us() + ttl_ms * 1000);
+        let asked_us = self.run.now_us();
+        let until_us = ttl_ms.map_or(u64::MAX, |ttl_ms| asked_us + ttl_ms * 1000);
         let expiry = ttl_ms.map(|ttl_ms| format!("PX {ttl_ms}")).unwrap_or_default();
         self.call(&format!("SET {key} {token} NX {expiry}")).await.filter(|reply| *reply != Reply::Nil)?;
         match self.call(&format!("LOCK.TRANSFER {key} {token} {}", self.owner())).await {
             Some(Reply::Integer(_)) => {
                 self.run.holds.borrow_mut().endless_count += u64::from(ttl_ms.is_none());
-                Some(Hold { limit: 1, until_us, witnesses: self.witnesses })
+                Some(Hold { limit: 1, asked_us, until_us, witnesses: self.witnesses })
             }
             _ => self.call(&format!("LOCK.RELEASE {key} {token}")).await.and(None),
         }
@@ -151,7 +152,8 @@ impl Client {
     async fn take_and_hold(&mut self) {
         let ((acquire, limit), ttl_ms) = (self.draw_acquire(), self.draw_ttl_ms());
         let wait = if self.rng.bool() { format!("WAIT {}", self.rng.u64(1..3000)) } else { String::new() };
-        let mut hold = Hold { limit, until_us: self.run.now_us() + ttl_ms * 1000, witnesses: self.witnesses };
+        let asked_us = self.run.now_us();
+        let mut hold = Hold { limit, asked_us, until_us: asked_us + ttl_ms * 1000, witnesses: self.witnesses };
         if self.has_long_key() && self.rng.u8(..4) == 0 {
             self.name_count += 1;
             let Some(converted) = self.convert_library_lock().await else { return self.name_count += 1 };
@@ -221,9 +223,10 @@ impl Client {
     }
 
     async fn try_acquire(&mut self, owner: &str, ttl_ms: u64) -> Option<Hold> {
-        let until_us = self.run.now_us() + ttl_ms * 1000;
+        let asked_us = self.run.now_us();
         let reply = self.call(&format!("LOCK.ACQUIRE {} {owner} TTL {ttl_ms}", self.keys[0])).await;
-        matches!(reply, Some(Reply::Integer(_))).then_some(Hold { limit: 1, until_us, witnesses: self.witnesses })
+        let hold = Hold { limit: 1, asked_us, until_us: asked_us + ttl_ms * 1000, witnesses: self.witnesses };
+        matches!(reply, Some(Reply::Integer(_))).then_some(hold)
     }
 
     async fn extend(&mut self, hold: &mut Hold) -> bool {
