@@ -28,9 +28,6 @@ impl ServerTarget {
             let deadline = Instant::now() + OUTAGE_PROBE_TIMEOUT;
             self.connect(OUTAGE_PROBE_TIMEOUT)?.call_until(&[b"PING"], deadline)
         };
-        if is_outage_reply(&error.to_string()) {
-            return format!("{self}: {UPSTREAM_DOWN_MESSAGE}: {error}");
-        }
         if is_timeout_or_disconnect(error)
             && self.check_alive(OUTAGE_PROBE_TIMEOUT).is_ok()
             && ping_upstream().is_err_and(|error| is_timeout_or_disconnect(&error))

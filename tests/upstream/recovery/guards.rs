@@ -7,6 +7,7 @@ use lockgate_testkit::deployment::Deployment;
 use lockgate_testkit::upstream::{FAILOVER_TIMEOUT, Failure, Upstream, UpstreamKind};
 use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually, poll_until, tools};
 use lockgate_upstream::cluster::slot::Slot;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// A guard of this length does not end during a test.
@@ -18,7 +19,7 @@ const KEY_IN_FIRST_SLOT: &str = "job:{la2}";
 
 /// Returns whether it has succeeded, and its output.
 fn run_lockgate(arguments: &[&str]) -> (bool, String) {
-    let output = std::process::Command::new(tools::binary()).args(arguments).output().unwrap();
+    let output = Command::new(tools::binary()).args(arguments).output().unwrap();
     (output.status.success(), String::from_utf8(output.stdout).unwrap())
 }
 
@@ -94,6 +95,9 @@ fn assert_guard_after_double_failure(topology: UpstreamKind, failure: Failure) {
     let url = format!("redis://{}", deployment.nodes[1].addr());
     let (is_ok, status) = run_lockgate(&["status", "--connect", &url]);
     assert!(!is_ok && status.contains("lockgate locks end-guard"), "{status}");
+    let exec = ["exec", "--connect", &url, "-n", &key("never used"), "true"];
+    let complaint = String::from_utf8(Command::new(tools::binary()).args(exec).output().unwrap().stderr).unwrap();
+    assert!(complaint.contains("restart guard") && !complaint.contains("its upstream"), "{complaint}");
     assert_eq!(survivor.run("SET {b}data 1").text(), "OK");
     assert_eq!(survivor.get("released"), Reply::Nil);
     for name in ["copied", "imported"] {
@@ -301,7 +305,7 @@ fn the_locks_of_a_node_that_is_killed_during_a_resharding_survive_an_empty_resta
     let (mut owner, granted_at) = (deployment.client(0), Instant::now());
     locks.iter().for_each(|(key, ttl)| _ = owner.call(&["LOCK.ACQUIRE", key, "ann", "TTL", ttl]).int());
     acquire_for(&deployment, 0, "held", 600_000);
-    let mut resharding = std::process::Command::new("redis-cli")
+    let mut resharding = Command::new("redis-cli")
         .args(["--cluster", "reshard", &cluster.servers[0].addr().to_string(), "--cluster-yes"])
         .args(["--cluster-from", &cluster.id(0), "--cluster-to", &cluster.id(1), "--cluster-slots", "200"])
         .stdout(std::process::Stdio::null())
