@@ -550,3 +550,17 @@ fn what_was_said_before_the_upstream_closed_reaches_a_slow_reader() {
     assert!(announced > value.len());
     assert_eq!(received.len() - end, announced);
 }
+
+#[test]
+fn a_pipeline_with_a_script_in_its_middle_stays_on_one_link() {
+    let server = RedisServer::start();
+    let node = Lockgate::for_server_with(&server, "workers = 1");
+    let (mut ann, mut monitor) = (node.wire(), server.wire());
+    monitor.run("MONITOR");
+    let lines = ["INCR mine", "EVAL return(7) 1 mine", "INCR mine"];
+    ann.send(&lines.map(|line| command(&Vec::from_iter(line.split(' ')))).concat());
+    assert_eq!(ann.frames(3), b":1\r\n:7\r\n:2\r\n");
+    let seen = std::iter::repeat_with(|| monitor.reply().text()).filter(|line| line.contains("\"mine\""));
+    let senders = Vec::from_iter(seen.take(3).map(|line| line.split(['[', ']']).nth(1).unwrap().to_owned()));
+    assert!(senders.iter().all(|sender| *sender == senders[0]), "{senders:?}");
+}

@@ -120,7 +120,8 @@ impl SharedForwarder<'_> {
         let unsent = Some(&client.worker.shared.unsent_subscriptions).filter(|unsent| !unsent.is_empty());
         let flow = loop {
             if u64::from(run.count) >= room && run.end < bytes.len() {
-                break Err(ForwardStop::Wait);
+                self.send_span(cx, run)?;
+                return self.wait_for_reply_window(cx);
             }
             let limits = if limits.is_unauthenticated {
                 limits_for_discovery(client, limits, &bytes[run.end..])
@@ -153,7 +154,7 @@ impl SharedForwarder<'_> {
             let entry = table.find(&command[frame.name_range.clone()]);
             match lock_filter.route(entry, command, &frame) {
                 Route::Other(handling @ (Handling::Shared | Handling::Script)) if is_canonical => {
-                    if handling == Handling::Script && !self.try_use_script_lane(run) {
+                    if handling == Handling::Script && !self.try_use_script_lane() {
                         break wait_for_replies(&client.output, 0);
                     }
                     room = self.add_command(cx, run, frame, entry)?.unwrap_or(room);
@@ -175,9 +176,6 @@ impl SharedForwarder<'_> {
             }
         };
         self.send_span(cx, run)?;
-        if matches!(flow, Err(ForwardStop::Wait)) {
-            self.wait_for_reply_window(cx);
-        }
         flow
     }
 
@@ -280,11 +278,11 @@ impl SharedForwarder<'_> {
         Ok(())
     }
 
-    /// Scripts use separate links, so a script first waits for earlier replies. Later commands follow on its link, in order.
+    /// Scripts use separate links, so a script first waits for the pending replies. The unsent commands before it, and those behind it, go
+    /// on its link.
     #[inline]
-    fn try_use_script_lane(&mut self, run: &CommandSpan<'_>) -> bool {
-        let must_wait =
-            self.links.lane != Lane::Scripts && (run.count > 0 || self.context.client.output.pending_replies() > 0);
+    fn try_use_script_lane(&mut self) -> bool {
+        let must_wait = self.links.lane != Lane::Scripts && self.context.client.output.pending_replies() > 0;
         match must_wait {
             true => *self.scanner = RequestScanner::new(),
             false => self.links.switch_lane(Lane::Scripts),
@@ -326,7 +324,7 @@ impl SharedForwarder<'_> {
         let serially = || Interruption::SerialCommand(multi.into_frame(), None).into();
         let Some(whole) = whole else { return Err(serially()) };
         if self.links.must_wait(CommandKind::Data, &context.client.output)
-            || (whole.has_script && !self.try_use_script_lane(run))
+            || (whole.has_script && !self.try_use_script_lane())
         {
             return wait_for_replies(&context.client.output, 0).map(|()| 0);
         }
@@ -435,13 +433,14 @@ impl SharedForwarder<'_> {
     }
 
     /// Waits until enough replies have arrived to send more. Only yields if Lockgate has already answered the commands with errors.
-    fn wait_for_reply_window(&mut self, cx: &mut Context<'_>) {
+    fn wait_for_reply_window(&mut self, cx: &mut Context<'_>) -> ForwardResult {
         let (output, pending) = (&self.context.client.output, self.reply_window.mark_full());
         if output.pending_replies() <= pending {
             yield_to_other_tasks(cx);
         } else {
             output.wake_at_pending_count(pending);
         }
+        Err(ForwardStop::Wait)
     }
 }
 
