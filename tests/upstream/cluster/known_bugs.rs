@@ -69,6 +69,27 @@ fn whole_transactions_get_the_replies_of_their_master() {
 }
 
 #[test]
+fn a_transaction_that_arrives_command_by_command_is_opened_only_on_its_master() {
+    let (cluster, _lockgate, mut ann) = start("");
+    assert_eq!((ann.run("MULTI"), ann.run("DISCARD")), (OK(), OK()));
+    let before = cluster.sum_info_field("cmdstat_multi:calls=");
+    for key in [cluster.key_on(0, "k"), cluster.key_on(1, "k")] {
+        for (end, reply) in [("DISCARD", OK()), ("EXEC", Reply::Array(ints(&[1])))] {
+            let replies = ["MULTI", &format!("INCR {key}"), end].map(|line| ann.run(line));
+            assert_eq!(replies, [OK(), Reply::Simple("QUEUED".into()), reply]);
+        }
+    }
+    assert_eq!(cluster.sum_info_field("cmdstat_multi:calls=") - before, 4);
+    assert_eq!(["MULTI", "EXEC"].map(|line| ann.run(line)), [OK(), Reply::Array(Vec::new())]);
+    let replies = ["MULTI", "MULTI", "GET", "EXEC"].map(|line| ann.run(line));
+    assert!(replies[1].is_error("ERR MULTI") && replies[3].is_error("EXECABORT"), "{replies:?}");
+
+    cluster.servers.iter().for_each(|server| _ = server.wire().run("ACL SETUSER bob on nopass ~* +@all -multi"));
+    assert_eq!(ann.run("AUTH bob any"), OK());
+    assert!(ann.run("MULTI").is_error("NOPERM"));
+}
+
+#[test]
 fn transactions_and_blocking_commands_open_no_connection_again() {
     let (cluster, _lockgate, mut ann) = start("");
     let keys = [cluster.key_on(0, "k"), cluster.key_on(1, "k")];

@@ -83,6 +83,7 @@ pub(super) fn open_virtual_connection(cluster: &Rc<Cluster>, key: LinkKey, retry
         dedicated_stream: None,
         tracking: None,
         transaction: None,
+        is_multi_permitted: false,
         written_slots: WrittenSlots::default(),
         control_inbox,
         id,
@@ -110,6 +111,8 @@ struct ClusterConnection {
     /// While tracking is on, no command uses a shared link.
     tracking: Option<Tracking>,
     transaction: Option<Transaction>,
+    /// A node has accepted a `MULTI` of this user.
+    is_multi_permitted: bool,
     /// What the session has reported for the next `WAIT`.
     written_slots: WrittenSlots,
     subscriptions: Rc<Subscriptions>,
@@ -274,6 +277,16 @@ impl ClusterConnection {
                 frame::bulk(argv.get(1).copied().unwrap_or_default(), &mut pong);
                 self.reply(&pong).await
             }
+            // Only the first key shows which node is to get the `MULTI`.
+            ("multi", _)
+                if has_valid_arity
+                    && self.is_multi_permitted
+                    && self.transaction.is_none()
+                    && self.input.is_empty() =>
+            {
+                self.transaction = Some(Transaction::begin_locally());
+                self.reply(b"+OK\r\n").await
+            }
             ("multi" | "watch" | "unwatch" | "exec" | "discard", _) if has_valid_arity => {
                 Box::pin(self.run_transaction_commands(command)).await
             }
@@ -333,6 +346,7 @@ impl ClusterConnection {
         )
         .await??;
         tracking.inspect(|tracking| tracking.invalidate_keys(&read_keys));
+        self.is_multi_permitted |= transaction.is_open;
         self.transaction = transaction.finish_if_inactive();
         Ok(())
     }
@@ -405,6 +419,7 @@ impl ClusterConnection {
         self.output.resp.set(key.resp);
         let former = self.dedicated_stream.take().map(|stream| (self.key.clone(), stream));
         self.dedicated_stream = self.tracking.as_mut().and_then(|tracking| tracking.switch_stream(former, &key));
+        self.is_multi_permitted &= key.identity == self.key.identity;
         self.key = key;
     }
 

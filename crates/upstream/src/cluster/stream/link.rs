@@ -11,7 +11,7 @@ use super::ClusterStream;
 use super::dispatch::Checks;
 use super::node_pipeline::NodePipeline;
 use super::queue::{Framing, SendOptions};
-use super::tracked::RepliesBeforeExec;
+use super::transaction::RepliesBeforeExec;
 use crate::cluster::nodes::SILENCE_CHECK_INTERVAL;
 use crate::cluster::slot::Slot;
 use crate::epoch::SlotState;

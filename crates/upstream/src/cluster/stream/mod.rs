@@ -15,6 +15,7 @@ mod retry_schedule;
 mod silence;
 mod sinks;
 mod tracked;
+mod transaction;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -28,7 +29,7 @@ use self::pushes::InvalidationsToResend;
 pub(super) use self::queue::Framing;
 use self::queue::{ReplyQueue, ReplyState, SubrequestId};
 use self::retry_schedule::RetrySchedule;
-pub(super) use self::tracked::RepliesBeforeExec;
+pub(super) use self::transaction::RepliesBeforeExec;
 use super::control::ClientControlCommand;
 use super::flush::DeferredFlush;
 use super::map::SlotMap;

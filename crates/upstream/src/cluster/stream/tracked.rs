@@ -1,50 +1,17 @@
-//! What transactions and `CLIENT TRACKING` need from a stream: commands that are sent and resent together, and links to all masters.
+//! What `CLIENT TRACKING` needs from a stream: commands and replies outside the usual batches, and links to all masters.
 
 use std::rc::Rc;
 
 use super::dispatch::Checks;
 use super::queue::{Framing, PendingCommand, ReplyState, SendOptions};
 use super::{ClusterStream, StreamState};
-use crate::cluster::slot::Slot;
 use crate::link::ReplySink;
-
-/// Whether the client has the replies to a transaction's `MULTI` and queued commands.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum RepliesBeforeExec {
-    Sent,
-    Owed,
-}
 
 impl ClusterStream {
     /// Sends one command whose keys the node must not track.
     pub fn send_untracked(self: &Rc<Self>, command: &[u8], sink: &Rc<dyn ReplySink>) {
         let framing = Framing { is_untracked: true, discarded_replies: 0 };
         self.add_batch(command, sink, framing, |state| self.dispatch(state, command, Checks::Always));
-    }
-
-    /// Sends the commands from `MULTI` to `EXEC` to the master of `slot`.
-    pub fn send_transaction(
-        self: &Rc<Self>,
-        commands: &[u8],
-        slot: Option<Slot>,
-        (framing, earlier): (Framing, RepliesBeforeExec),
-        sink: &Rc<dyn ReplySink>,
-    ) {
-        self.add_batch(commands, sink, framing, |state| {
-            for index in (0..framing.discarded_replies).filter(|_| earlier == RepliesBeforeExec::Owed) {
-                let reply_state = ReplyState::BeforeExec(if index == 0 { b"+OK\r\n" } else { b"+QUEUED\r\n" });
-                state.queue.push(PendingCommand { request_range: 0..0, slot: None, reply_state });
-            }
-            let command_seq = state.queue.next_seq();
-            state.queue.push(PendingCommand {
-                request_range: 0..commands.len(),
-                slot,
-                reply_state: ReplyState::Pending,
-            });
-            if state.try_take_turn(&self.cluster.upstream_info().acl_catalog, command_seq, false) {
-                self.send_command(state, command_seq);
-            }
-        });
     }
 
     /// Delivers `reply` after the pending replies.
@@ -54,7 +21,7 @@ impl ClusterStream {
         self.add_batch(&[], sink, Framing::default(), |state| state.queue.push(entry));
     }
 
-    fn add_batch(
+    pub(super) fn add_batch(
         self: &Rc<Self>,
         requests: &[u8],
         sink: &Rc<dyn ReplySink>,
