@@ -164,7 +164,10 @@ impl DeferredRequest for UnsentBatch {
             }
             for targets in reply_targets.chunk_by(|one, next| Rc::ptr_eq(&one.callers, &next.callers)) {
                 finish_session_calls(&lock_service, &mut replies, targets, None);
-                if let Some(pipelined) = targets[0].session_calls.upgrade() {
+                // The last of the turns that follow one another writes all their replies at once.
+                if let Some(pipelined) = targets[0].session_calls.upgrade()
+                    && !turn.as_ref().is_some_and(Turn::is_awaited)
+                {
                     pipelined.flush();
                 }
             }

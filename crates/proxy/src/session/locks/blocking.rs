@@ -6,6 +6,9 @@
 //!
 //! In a cluster, calls for different slots have no order, and each follower has its own script. It cannot be skipped, so it is undone.
 
+use std::cell::Cell;
+use std::rc::Rc;
+
 use futures_util::future::LocalBoxFuture;
 use lockgate_engine::LockAnswer;
 use tokio::sync::oneshot;
@@ -25,16 +28,28 @@ pub struct WaitingCall {
 
 /// A blocking call's place among those that have scripts of their own, whose replies arrive in any order. Dropping it ends its turn.
 pub struct Turn {
-    previous: Option<oneshot::Receiver<()>>,
+    previous: Option<TurnEnd>,
+    is_awaited: Rc<Cell<bool>>,
     _end: oneshot::Sender<()>,
+}
+
+struct TurnEnd {
+    ended: oneshot::Receiver<()>,
+    is_awaited: Rc<Cell<bool>>,
 }
 
 impl Turn {
     /// Resolves when the call before this one has been finished.
     pub async fn begin(&mut self) {
-        if let Some(previous) = self.previous.take() {
-            let _ = previous.await;
+        if let Some(TurnEnd { ended, is_awaited }) = self.previous.take() {
+            is_awaited.set(true);
+            let _ = ended.await;
         }
+    }
+
+    /// Whether the next call has its reply already, and is finished as soon as this turn ends.
+    pub fn is_awaited(&self) -> bool {
+        self.is_awaited.get()
     }
 }
 
@@ -45,7 +60,7 @@ pub struct BlockingCalls {
     answered_bytes: usize,
     waiting: Option<Box<WaitingCall>>,
     calls_without_followers: u32,
-    last_turn: Option<oneshot::Receiver<()>>,
+    last_turn: Option<TurnEnd>,
 }
 
 impl BlockingCalls {
@@ -71,7 +86,8 @@ impl BlockingCalls {
 
     pub fn next_turn(&mut self) -> Turn {
         let (_end, ended) = oneshot::channel();
-        Turn { previous: self.last_turn.replace(ended), _end }
+        let is_awaited = Rc::<Cell<bool>>::default();
+        Turn { previous: self.last_turn.replace(TurnEnd { ended, is_awaited: is_awaited.clone() }), is_awaited, _end }
     }
 
     /// The oldest call, whose command has `command_len` bytes, has its answer.
