@@ -57,11 +57,11 @@ def _stream(tag: str) -> list[Step]:
     return one_by_one(("XADD", key, "MAXLEN", 1, "*", "kind", "click"), ("XREAD", "BLOCK", 1000, "STREAMS", key, 0))
 
 
-def _library_locks(tag: str) -> list[Step]:
+def _library_locks(tag: str) -> list[list[Command]]:
     tokens = {f"lock:{tag}:{number}": uuid.uuid4().hex for number in range(20)}
     takes = (command for key, token in tokens.items() for command in (("SET", key, token, "NX", "PX", 30_000), ("GET", f"data:{key}:value")))
     releases = (command for key, token in tokens.items() for command in (("SET", f"data:{key}:value", 1), _call(RELEASE_SCRIPT, key, token)))
-    return [write(*takes), write(*releases)]
+    return [list(takes), list(releases)]
 
 
 def _sessions(tag: str) -> list[Step]:
@@ -83,6 +83,7 @@ KINDS = [
     Kind("a pipeline of 100", lambda tag: [write(*(("SET", f"row:{tag}:{number}", number) for number in range(100)))]),
     Kind("values of 100 KB", lambda tag: one_by_one(("SET", f"blob:{tag}", LARGE_VALUE), ("GET", f"blob:{tag}"))),
     Kind("a script on data", lambda tag: one_by_one(_call(LIMITER_SCRIPT, f"rate:{tag}", 60_000))),
+    Kind("commands and a script in one write", lambda tag: [write(("GET", f"plan:{tag}"), _call(LIMITER_SCRIPT, f"rate:{tag}", 60_000), ("INCR", f"hits:{tag}"))]),
     Kind("a transaction in one write", lambda tag: [write(*_counter(tag))], 1.2),
     Kind("a transaction of 100", _long_transaction),
     Kind("a transaction, command by command", lambda tag: one_by_one(*_counter(tag)), 0.9),
@@ -93,6 +94,7 @@ KINDS = [
          lambda tag: one_by_one(("HELLO", 3), ("SUBSCRIBE", f"news:{tag}"))),
     Kind("with client-side caching", lambda tag: one_by_one(("GET", f"config:{tag}")), 0.9,
          lambda _: one_by_one(("HELLO", 3), ("CLIENT", "TRACKING", "ON"))),
-    Kind("20 library locks and their data", _library_locks, 0.9),
+    Kind("20 library locks and their data", lambda tag: [write(*commands) for commands in _library_locks(tag)], 0.9),
+    Kind("the same locks, command by command", lambda tag: [write(command) for commands in _library_locks(tag) for command in commands], 0.9),
     Kind("a connection for each request", _cache, reconnects=True),
 ]

@@ -48,8 +48,8 @@ def _sample(routes: Routes, place: Place, kind: Kind, client_count: int, route: 
         time.sleep(WARM_UP_S)
         connections, before = routes.count_connections() + len(routes.upstream.masters), target.cpu_us()
         found = driver.ask(str(SAMPLE_S))
-        cpu = target.cpu_since(before, max(found["passes"], 1))
-        return {"rate": found["passes"] / found["seconds"], "connections": routes.count_connections() - connections, **cpu}
+        cpu = target.cpu_since(before, max(found["replies"], 1))
+        return {"rate": found["replies"] / found["seconds"], "connections": routes.count_connections() - connections, **cpu}
 
 
 def measure(options: Options) -> str:

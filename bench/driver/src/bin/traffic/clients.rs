@@ -34,12 +34,12 @@ impl Connection {
         stream.set_nodelay(true)?;
         let mut connection = Connection(BufReader::with_capacity(64 << 10, stream), ReplyScanner::new());
         for step in &client.opening {
-            connection.run(step).await?;
+            connection.run(step, || ()).await?;
         }
         Ok(connection)
     }
 
-    async fn run(&mut self, Step(commands, replies): &Step) -> Result<()> {
+    async fn run(&mut self, Step(commands, replies): &Step, on_reply: impl Fn()) -> Result<()> {
         let (Connection(stream, scanner), mut left) = (self, *replies);
         stream.write_all(commands.as_bytes()).await?;
         while left > 0 {
@@ -48,19 +48,21 @@ impl Connection {
             ensure!(!(scanner.is_between_frames() && bytes[0] == b'-'), "an error: {}", bytes.escape_ascii());
             let (used, is_complete) = scanner.scan_one_frame(bytes)?;
             stream.consume(used);
-            left -= u32::from(is_complete);
+            if is_complete {
+                left -= 1;
+                on_reply();
+            }
         }
         Ok(())
     }
 }
 
-async fn repeat(client: Client, pass_count: Rc<Cell<u64>>, warm_count: Rc<Cell<usize>>) -> Result<()> {
+async fn repeat(client: Client, reply_count: Rc<Cell<u64>>, warm_count: Rc<Cell<usize>>) -> Result<()> {
     let mut connection = Connection::open(&client).await?;
     for pass in 0_u64.. {
         for step in &client.steps {
-            connection.run(step).await?;
+            connection.run(step, || reply_count.update(|count| count + 1)).await?;
         }
-        pass_count.update(|count| count + 1);
         warm_count.update(|count| count + usize::from(pass == 1));
         if client.reconnects {
             // Leaves no port in TIME_WAIT.
@@ -74,10 +76,10 @@ async fn repeat(client: Client, pass_count: Rc<Cell<u64>>, warm_count: Rc<Cell<u
 pub async fn run() -> Result<()> {
     let mut lines = BufReader::new(stdin()).lines();
     let clients: Vec<Client> = serde_json::from_str(&lines.next_line().await?.unwrap_or_default())?;
-    let (client_count, pass_count, warm_count) = (clients.len(), Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+    let (client_count, reply_count, warm_count) = (clients.len(), Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
     let mut tasks = JoinSet::new();
     for client in clients {
-        tasks.spawn_local(repeat(client, pass_count.clone(), warm_count.clone()));
+        tasks.spawn_local(repeat(client, reply_count.clone(), warm_count.clone()));
     }
     let measure = async {
         while warm_count.get() < client_count {
@@ -85,10 +87,10 @@ pub async fn run() -> Result<()> {
         }
         println!("ready");
         while let Some(line) = lines.next_line().await? {
-            let (started_at, before) = (Instant::now(), pass_count.get());
+            let (started_at, before) = (Instant::now(), reply_count.get());
             tokio::time::sleep(Duration::from_secs_f64(line.parse()?)).await;
-            let (passes, seconds) = (pass_count.get() - before, started_at.elapsed().as_secs_f64());
-            println!("{}", serde_json::json!({"passes": passes, "seconds": seconds}));
+            let (replies, seconds) = (reply_count.get() - before, started_at.elapsed().as_secs_f64());
+            println!("{}", serde_json::json!({"replies": replies, "seconds": seconds}));
         }
         Ok(())
     };
