@@ -29,7 +29,7 @@ pub(super) fn print_history(node: &mut NodeLocks<'_>, options: &HistoryOptions) 
     if events.len() >= options.count as usize {
         notes.push(format!("these are the latest {} events; raise --count for more\n", options.count));
     } else if entries.iter().any(|entry| map_text(entry, "event") == "history_start") {
-        notes.push("to keep more, raise history.memory or set audit.file\n".to_owned());
+        notes.push("to keep more, raise history.memory, set audit.file, or raise audit.keep\n".to_owned());
     } else if let (Some(key), true) = (&options.key, notes.is_empty()) {
         let start_ms = node.history_since_ms(key.as_bytes());
         notes.extend(start_ms.map(|at| format!("the history reaches back to {}\n", format_utc(at))));
