@@ -120,7 +120,12 @@ impl<'a> EpochRound<'a> {
             wait_until_seen(self.recovery, runner.participant.roster()).await;
         }
         if let Some(cluster) = cluster {
-            let under_way = self.slots_being_restored(runner.connections).await?;
+            let mut under_way = self.slots_being_restored(runner.connections).await?;
+            // A slot's round can still be queued behind another, and then only the peers know of it.
+            if !self.has_failed_over() {
+                self.recovery.wait_for_peer_discovery().await;
+                under_way.extend_from(&self.recovery.peers.ask_for_suspect_slots().await.intersection(&owned));
+            }
             cluster.slots.update(|table| {
                 table.finish_epoch_round(&owned, begun_at, &excluded);
                 table.mark_suspect(&under_way);

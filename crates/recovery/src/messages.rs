@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::SlotSet;
 use lockgate_locks::wait_queues::WaitQueues;
 use lockgate_node::Node;
-use lockgate_node::peers::{RPC_TIMEOUT, RpcOrigin, RpcRequest, RpcResponses, StoredLists, run_name};
+use lockgate_node::peers::{RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, RpcResponses, StoredLists, run_name};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::router::Router;
 use tokio::time::Instant;
@@ -181,6 +182,28 @@ impl RecoveryPeers {
             cluster.slots.update(|table| table.record_announcement(slot.number()));
             cluster.request_refresh();
         }
+    }
+
+    /// The slots that a peer keeps closed until their locks are restored.
+    pub async fn ask_for_suspect_slots(&self) -> SlotSet {
+        let responses = self.ask_until_answered(&self.live_peers(), &RpcRequest::SuspectSlots).await;
+        let parse = |(_, fields): &(_, RpcArgs)| SlotSet::parse(str::from_utf8(fields.first()?).ok()?);
+        let mut slots = SlotSet::default();
+        responses.received.iter().filter_map(parse).for_each(|suspect| slots.extend_from(&suspect));
+        slots
+    }
+
+    /// Responds after a poll, because the sender's map may show a move that this node has yet to see.
+    pub fn report_suspect_slots(&self, origin: &RpcOrigin<'_>) {
+        let Some(cluster) = origin.router.cluster_state().filter(|_| self.node.store.leases().is_in_use()) else {
+            return origin.acknowledge();
+        };
+        let (rpc, sender, request_id) = (self.node.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
+        tokio::task::spawn_local(async move {
+            let _ = tokio::time::timeout(ANSWER_TIMEOUT / 2, cluster.refresh_slot_map()).await;
+            let slots = cluster.slots.read(|table| table.suspect().to_string());
+            rpc.respond(&sender, request_id, &[slots.into_bytes()]);
+        });
     }
 
     /// Returns the number of the answer.

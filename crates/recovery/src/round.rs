@@ -31,6 +31,11 @@ pub trait RoundDriver {
 
     fn announce(&self, nodes: &[String]);
 
+    /// Whether to add `node`, which may have records, to the round.
+    fn is_expected(&self, _node: &str) -> bool {
+        true
+    }
+
     /// Whether to stop waiting for `node`, although it is not known to have ended.
     fn is_presumed_dead(&self, _node: &str) -> bool {
         false
@@ -58,7 +63,9 @@ impl<K: RoundDriver> LocalNode for Node<'_, K> {
     }
 
     fn lease_keepers(&self) -> Vec<String> {
-        self.recovery.node.membership.roster().lease_keepers()
+        let mut nodes = self.recovery.node.membership.roster().lease_keepers();
+        nodes.retain(|node| self.kind.is_expected(node));
+        nodes
     }
 
     fn is_gone(&self, node: &str) -> bool {

@@ -344,6 +344,12 @@ impl RoundDriver for SlotRounds<'_> {
         self.cluster.request_refresh();
     }
 
+    /// A crashed node stays in the rosters, where every later node finds it. Each of them would make a healthy move wait for it again.
+    fn is_expected(&self, node: &str) -> bool {
+        self.entered.as_ref().is_some_and(|(scope, _)| scope.restores_all)
+            || !self.recovery.node.membership.roster().is_only_listed(node)
+    }
+
     /// A resharding has thousands of rounds, and waits for a dead node only in the first. A node that sends heartbeats is not dead.
     fn is_presumed_dead(&self, node: &str) -> bool {
         let RecoveryContext { state, peers, .. } = self.recovery;

@@ -90,6 +90,7 @@ impl LockService {
             }
             R::RoundStarted => recovery.peers.on_round_started(origin.router),
             R::SlotRoundStarted { roster_slot } => recovery.peers.on_slot_round_started(roster_slot, origin.router),
+            R::SuspectSlots => recovery.peers.report_suspect_slots(origin),
             R::CheckAllLocks => {
                 libraries.fair.on_flush();
                 recovery.peers.check_locks_for_peer(origin);

@@ -7,6 +7,7 @@ use lockgate_core::domain::MonotonicTime;
 #[derive(Debug)]
 struct CrashedNode {
     name: String,
+    was_peer: bool,
     crashed_at: MonotonicTime,
     /// The longest silence during one of this node's earlier subscriptions, in µs.
     longest_silence_us: u64,
@@ -25,12 +26,12 @@ impl CrashedNode {
 
 impl CrashedNodes {
     /// Beyond `count_max` nodes, the one that crashed first is forgotten.
-    pub fn insert(&mut self, name: String, now: MonotonicTime, count_max: usize) {
+    pub fn insert(&mut self, name: String, was_peer: bool, now: MonotonicTime, count_max: usize) {
         self.remove(&name);
         if self.0.len() >= count_max {
             self.0.pop_front();
         }
-        self.0.push_back(CrashedNode { name, crashed_at: now, longest_silence_us: 0 });
+        self.0.push_back(CrashedNode { name, was_peer, crashed_at: now, longest_silence_us: 0 });
     }
 
     pub fn remove(&mut self, name: &str) {
@@ -43,6 +44,10 @@ impl CrashedNodes {
 
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|node| &*node.name)
+    }
+
+    pub fn is_unmet(&self, name: &str) -> bool {
+        self.0.iter().any(|node| node.name == name && !node.was_peer)
     }
 
     pub fn on_subscription_lost(&mut self, subscribed_since: Option<MonotonicTime>, now: MonotonicTime) {
@@ -69,7 +74,7 @@ mod tests {
     #[test]
     fn an_outage_of_the_upstream_does_not_count_as_silence() {
         let mut nodes = CrashedNodes::default();
-        nodes.insert("a:1".into(), at(1000), 8);
+        nodes.insert("a:1".into(), true, at(1000), 8);
         assert_eq!(nodes.silence_ms("a:1", Some(at(0)), at(3000)), 2000);
         nodes.on_subscription_lost(Some(at(0)), at(5000));
         assert_eq!(nodes.silence_ms("a:1", None, at(60_000)), 4000);
@@ -81,9 +86,9 @@ mod tests {
     #[test]
     fn the_silence_of_a_node_that_is_lost_again_starts_anew() {
         let mut nodes = CrashedNodes::default();
-        nodes.insert("a:1".into(), at(1000), 8);
+        nodes.insert("a:1".into(), true, at(1000), 8);
         nodes.on_subscription_lost(Some(at(0)), at(50_000));
-        nodes.insert("a:1".into(), at(70_000), 8);
+        nodes.insert("a:1".into(), true, at(70_000), 8);
         assert_eq!(nodes.silence_ms("a:1", Some(at(60_000)), at(71_000)), 1000);
         assert_eq!(nodes.names().count(), 1);
     }

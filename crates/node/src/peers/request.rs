@@ -153,6 +153,8 @@ requests! {
     "round" => RoundStarted,
     /// One-way: a round for slots has begun, with its roster in this slot.
     "slot_round" => SlotRoundStarted { roster_slot: u16 },
+    /// Asks which slots the peer keeps closed because they may have lost keys. The response has their ranges, or is empty.
+    "suspect_slots" => SuspectSlots,
     /// Says that a database was flushed or swapped. The response is empty, and is sent when the peer has read its locks again.
     "reread" => CheckAllLocks,
     /// Asks a peer to take over the lists of a node that stops. The response shows its progress. Malformed lists are `None`, and are refused.

@@ -570,8 +570,13 @@ impl PeerRoster {
     pub fn remember_unmet_node(&mut self, name: &str, now: MonotonicTime) {
         let is_peer = self.peers.iter().any(|(id, peer)| run_name(id, peer.run_id) == name);
         if !is_peer && !self.has_stopped(name) && !self.crashed_nodes.names().any(|known| known == name) {
-            self.crashed_nodes.insert(name.to_owned(), now, PEERS_MAX);
+            self.crashed_nodes.insert(name.to_owned(), false, now, PEERS_MAX);
         }
+    }
+
+    /// Whether this node knows `name` only from a roster, although it has met every node that had subscribed before it.
+    pub fn is_only_listed(&self, name: &str) -> bool {
+        self.has_met_subscribers() && self.crashed_nodes.is_unmet(name)
     }
 
     /// Forgets a lost node for which a recovery has waited in vain.
@@ -582,7 +587,7 @@ impl PeerRoster {
     fn remember_lease_keeper(&mut self, id: &str, now: MonotonicTime) {
         let is_keeper = |peer: &&Peer| peer.status.keeps_leases && self.recovers_with(peer);
         let Some(peer) = self.peers.get(id).filter(is_keeper) else { return };
-        self.crashed_nodes.insert(run_name(id, peer.run_id), now, PEERS_MAX);
+        self.crashed_nodes.insert(run_name(id, peer.run_id), true, now, PEERS_MAX);
     }
 
     /// Records how many connections received a message of this node. The first message of a subscription is its announcement.

@@ -72,11 +72,13 @@ impl GrantorState {
                 });
             }
         }
-        let has_missed_node = recovery.is_late || !recovery.silent_nodes.is_empty();
-        if has_missed_node || !missing.is_empty() || !self.guards.is_empty() {
+        // A round for slots need not list a missing node of their former master.
+        let may_have_missed_node =
+            recovery.is_late || !recovery.silent_nodes.is_empty() || (recovery.is_for_moved_slots && !self.is_strict);
+        if may_have_missed_node || !missing.is_empty() || !self.guards.is_empty() {
             self.undecided_slots.extend_from(&recovery.slots);
         }
-        if has_missed_node {
+        if may_have_missed_node {
             // Another node may know more about the missing ones, and has to store its guards before this one grants.
             let affected = self
                 .registrations

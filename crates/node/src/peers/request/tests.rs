@@ -114,6 +114,7 @@ fn requests_about_recovery_and_inspection_keep_their_wire_form() {
     pin("keeps|0|", KeepsLeases);
     pin("round|0|", RoundStarted);
     pin("slot_round|0||5", SlotRoundStarted { roster_slot: 5 });
+    pin("suspect_slots|0|", SuspectSlots);
     pin("reread|0|", CheckAllLocks);
     let versions = vec![ListVersion { slot: None, version: 5 }, ListVersion { slot: Some(6), version: 7 }];
     pin("take_over|0||1||5|6|7", TakeOver { lists: Some(StoredLists { is_complete: true, versions }) });
