@@ -215,6 +215,8 @@ pub struct AcquireAllAttempt<'a> {
     pub lease_ms: u64,
     /// Unix time in ms.
     pub now_ms: u64,
+    /// The live holds that this node has granted on the keys. Only those keep their fence after a failover.
+    pub current_holds: &'a [(&'a LockKey, Fence)],
 }
 
 /// The input of an all-or-none acquire of several locks.
@@ -225,12 +227,13 @@ pub(crate) struct AcquireAllInput<'a> {
     /// The lock value to write to each key that is free.
     pub value: NewValue<'a>,
     pub lease_ms: u64,
+    pub current_holds: &'a [(&'a LockKey, Fence)],
 }
 
 impl<'a> AcquireAllAttempt<'a> {
     pub(crate) fn to_input(self, keys: &'a [LockKey], node: &'a str, is_rule_key: Vec<bool>) -> AcquireAllInput<'a> {
         let value = NewValue::new(self.owner, self.priority, self.now_ms, node, self.call_id);
-        AcquireAllInput { keys, is_rule_key, value, lease_ms: self.lease_ms }
+        AcquireAllInput { keys, is_rule_key, value, lease_ms: self.lease_ms, current_holds: self.current_holds }
     }
 }
 

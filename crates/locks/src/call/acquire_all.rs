@@ -393,8 +393,10 @@ impl<C: Caller> AcquireAllAttempts<C> {
         let priority = self.args.priority.unwrap_or_default();
         let lease_ms = self.lease_ms;
         let now_ms = self.acquirer.node.clock.steady_unix_ms();
-        let mut result =
-            self.acquire_in_key_order(&caller, &AcquireAllAttempt { owner, call_id, priority, lease_ms, now_ms }).await;
+        let (holds, now) = (self.acquirer.holds.table(), self.acquirer.node.clock.now());
+        let current_holds = &Vec::from_iter(self.keys.iter().filter_map(|key| Some((key, holds.fence(key, now)?))));
+        let attempt = AcquireAllAttempt { owner, call_id, priority, lease_ms, now_ms, current_holds };
+        let mut result = self.acquire_in_key_order(&caller, &attempt).await;
         match &mut result {
             Ok(AcquireAllReply::Granted(taken)) => {
                 for (key, taken) in self.keys.iter().zip(taken.iter_mut()) {

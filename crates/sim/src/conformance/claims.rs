@@ -119,6 +119,7 @@ fn no_command_treats_a_claim_as_a_hold() {
                 fixture.assert_untouched("another's RELEASE");
             }
             let request = AcquireAllAttempt {
+                current_holds: &[],
                 owner: b"ann",
                 call_id: CALL,
                 priority: PriorityLevel::High,

@@ -288,6 +288,7 @@ fn run_command(fixture: &Fixture, command: &str) -> Result<&'static str, StoreEr
         }
         _ => {
             let request = AcquireAllAttempt {
+                current_holds: &[],
                 owner: b"ann",
                 call_id: CallId(8),
                 priority: PriorityLevel::High,

@@ -58,8 +58,14 @@ fn classify_with_each_command(link: &MirroredLink) -> Vec<(&'static str, bool)> 
     let run_release =
         |releasing_owner, fence| poll_ready(store.release(link, &key, releasing_owner, fence, &[], CONTEXT, false));
     let call_id = CallId(8);
-    let request =
-        AcquireAllAttempt { owner: b"eve", call_id, priority: PriorityLevel::High, lease_ms: LEASE_MS, now_ms: 1 };
+    let request = AcquireAllAttempt {
+        owner: b"eve",
+        call_id,
+        priority: PriorityLevel::High,
+        lease_ms: LEASE_MS,
+        now_ms: 1,
+        current_holds: &[],
+    };
     let transfer =
         TransferRequest { from_owner: b"eve", fence: None, to_owner: b"dan", lease_ms: None, call_id, now_ms: 1 };
     let run_acquire = |waits| {

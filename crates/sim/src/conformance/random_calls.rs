@@ -466,6 +466,7 @@ impl<'a> ConformanceRun<'a> {
         // Sometimes reuse the last call ID, as a retry after a lost reply does.
         let call_id = if self.rng.bool() { self.next_call_id() } else { CallId(self.last_call) };
         let request = AcquireAllAttempt {
+            current_holds: &[],
             owner: owner.as_bytes(),
             call_id,
             priority,

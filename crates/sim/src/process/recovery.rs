@@ -456,22 +456,33 @@ fn a_hold_stays_ended_if_a_later_one_has_run_out() {
 }
 
 #[test]
-fn acquire_all_trusts_only_the_fence_of_the_lease_that_its_node_has() {
-    with_nodes(2, default_config, |world| async move {
-        let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
-        let request = "LOCK.ACQUIREALL 1 private:k ann TTL 60000";
-        run(&mut first, request).await;
-        run(&mut second, "LOCK.RELEASE private:k ann").await;
-        run(&mut second, request).await;
-        let stale = world.net.with_server(|server| server.snapshot());
-        run(&mut second, "LOCK.RELEASE private:k ann").await;
-        let Reply::Integer(later) = run(&mut second, "LOCK.ACQUIRE private:k bob").await else { panic!("it is free") };
-        stop_node(&world, 1, false).await;
-        fail_over(&world, stale).await;
-        let reply = run(&mut first, &format!("{request} WAIT 10000")).await;
-        let Reply::Array(fences) = &reply else { panic!("ann's hold is back: {reply:?}") };
-        assert!(matches!(fences[..], [Reply::Integer(fence)] if fence > later), "{fences:?} after {later}");
-    });
+fn a_node_trusts_no_fence_that_it_has_only_read_after_a_failover() {
+    let requests = ["LOCK.ACQUIREALL 1 private:k ann TTL 60000", "LOCK.ACQUIRE private:k ann TTL 60000"];
+    for (request, pause_ms) in requests.into_iter().flat_map(|request| [(request, 0), (request, 8000)]) {
+        with_nodes(2, default_config, |world| async move {
+            let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
+            run(&mut first, request).await;
+            run(&mut second, "LOCK.RELEASE private:k ann").await;
+            run(&mut second, request).await;
+            sleep_ms(pause_ms).await;
+            let stale = world.net.with_server(|server| server.snapshot());
+            run(&mut second, "LOCK.RELEASE private:k ann").await;
+            let Reply::Integer(later) = run(&mut second, "LOCK.ACQUIRE private:k bob").await else {
+                panic!("it is free")
+            };
+            stop_node(&world, 1, false).await;
+            fail_over(&world, stale).await;
+            sleep_ms(pause_ms).await;
+            let reply = match run(&mut first, &format!("{request} WAIT 10000")).await {
+                Reply::Array(mut fences) => fences.remove(0),
+                reply => reply,
+            };
+            assert!(
+                matches!(reply, Reply::Integer(fence) if fence > later),
+                "{request}, {pause_ms}: {reply:?} after {later}"
+            );
+        });
+    }
 }
 
 #[test]

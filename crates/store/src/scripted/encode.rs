@@ -12,7 +12,7 @@ use crate::lease::Lease;
 use crate::lease_registry::LeaseRegistry;
 use crate::script::{self, FieldWriter, Script, ScriptArgs};
 use crate::transition::*;
-use lockgate_core::domain::{CallId, Fence, LockKey, PriorityLevel};
+use lockgate_core::domain::{CallId, LockKey, PriorityLevel};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::rank::{self, PriorityRankParts, WaiterRank};
 use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, RankInput, ValueSpec};
@@ -169,13 +169,8 @@ impl ScriptEncoder {
         args
     }
 
-    /// Encodes the arguments of `lua/acquire_all.lua`. `input.keys` must not be empty. `current_fence` is that of this node's lease on a key.
-    pub fn encode_acquire_all(
-        &self,
-        input: &AcquireAllInput<'_>,
-        min_trusted_fence: u64,
-        current_fence: impl Fn(&LockKey) -> Option<Fence>,
-    ) -> ScriptArgs {
+    /// Encodes the arguments of `lua/acquire_all.lua`. `input.keys` must not be empty.
+    pub fn encode_acquire_all(&self, input: &AcquireAllInput<'_>, min_trusted_fence: u64) -> ScriptArgs {
         let AcquireAllInput { keys, value, lease_ms, .. } = *input;
         let mut args = ScriptArgs::with_capacity(2 * keys.len() + 1, BUFFER_BYTES_PER_LOCK_CALL * keys.len());
         for key in keys {
@@ -195,7 +190,8 @@ impl ScriptEncoder {
             args.push_flag(*is_rule_key);
         }
         for key in keys {
-            args.push_optional((min_trusted_fence > 0).then(|| Some(current_fence(key)?.0)).flatten());
+            let fence = input.current_holds.iter().find(|(held, _)| *held == key).map(|(_, fence)| fence.0);
+            args.push_optional(fence.filter(|fence| *fence < min_trusted_fence));
         }
         args
     }

@@ -24,7 +24,7 @@ use lockgate_core::locks::HandOverTask;
 use lockgate_core::locks::ValueSpec;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::recovery::Release;
-use lockgate_core::value::{LockValue, mode_of, owner_of};
+use lockgate_core::value::{mode_of, owner_of};
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::link::MovePolicy;
 
@@ -112,9 +112,6 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     async fn acquire_all(self, input: &'a AcquireAllInput<'a>) -> Result<AcquireAllReply> {
         let Some(first) = input.keys.first() else { return Ok(AcquireAllReply::Granted(Vec::new())) };
         let leases = &self.runner.leases;
-        let current_fence = |key: &LockKey| {
-            leases.read_lease(key.cached_hash(), key.db, &key.name, |value| Some(LockValue::parse(value)?.fence))?
-        };
         let mut is_guarded = false;
         let encode = |conditions: SendConditions| {
             conditions.ensure_not_abandoned(self.caller, first)?;
@@ -123,7 +120,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
             if is_guarded {
                 return Err(CallError::Unavailable("a restart guard has begun".into()).into());
             }
-            let args = self.encoder.encode_acquire_all(input, conditions.min_trusted_fence, current_fence);
+            let args = self.encoder.encode_acquire_all(input, conditions.min_trusted_fence);
             Ok((&*script::ACQUIRE_ALL, args))
         };
         let outcome = self.runner.run_admitted(self.caller, (first, Access::NativeGrant), encode).await;
