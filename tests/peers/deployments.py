@@ -14,7 +14,7 @@ from servers.redis_servers import Sentinel, Server
 
 NODE_NAMES = ("node-a", "node-b")
 
-# All else is at its default.
+# All else is at its default, but for the wait at a cold start: a suite gives its server as little as two seconds to start.
 NODE_CONFIG = """
 workers = 2
 nodes.id = "{name}"
@@ -38,7 +38,7 @@ class Address(NamedTuple):
 
 def start_node(cleanup: ExitStack, binary: Path, redis: Server, name: str, master_name: str) -> Node:
     config = NODE_CONFIG.format(name=name, master_name=master_name)
-    return Node(cleanup, binary, f"redis://{HOST}:{redis.port}", config, ["--fair", "*"], has_admin=True, waits_at_cold_start=True)
+    return Node(cleanup, binary, f"redis://{HOST}:{redis.port}", config, ["--fair", "*"], has_admin=True)
 
 
 def start_balancer(cleanup: ExitStack, addresses: Sequence[Address], backend_ports: dict[str, int]) -> HAProxy:
