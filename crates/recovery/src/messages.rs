@@ -12,6 +12,7 @@ use lockgate_locks::wait_queues::WaitQueues;
 use lockgate_node::Node;
 use lockgate_node::peers::{RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, RpcResponses, StoredLists, run_name};
 use lockgate_upstream::cluster::slot::Slot;
+use lockgate_upstream::cluster::state::ClusterState;
 use lockgate_upstream::router::Router;
 use tokio::time::Instant;
 
@@ -186,11 +187,7 @@ impl RecoveryPeers {
 
     /// The slots that a peer keeps closed until their locks are restored.
     pub async fn ask_for_suspect_slots(&self) -> SlotSet {
-        let responses = self.ask_until_answered(&self.live_peers(), &RpcRequest::SuspectSlots).await;
-        let parse = |(_, fields): &(_, RpcArgs)| SlotSet::parse(str::from_utf8(fields.first()?).ok()?);
-        let mut slots = SlotSet::default();
-        responses.received.iter().filter_map(parse).for_each(|suspect| slots.extend_from(&suspect));
-        slots
+        decode_suspect_slots(&self.ask_until_answered(&self.live_peers(), &RpcRequest::SuspectSlots).await)
     }
 
     /// Responds after a poll, because the sender's map may show a move that this node has yet to see.
@@ -201,8 +198,7 @@ impl RecoveryPeers {
         let (rpc, sender, request_id) = (self.node.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
         tokio::task::spawn_local(async move {
             let _ = tokio::time::timeout(ANSWER_TIMEOUT / 2, cluster.refresh_slot_map()).await;
-            let slots = cluster.slots.read(|table| table.suspect().to_string());
-            rpc.respond(&sender, request_id, &[slots.into_bytes()]);
+            rpc.respond(&sender, request_id, &[encode_suspect_slots(&cluster)]);
         });
     }
 
@@ -211,6 +207,18 @@ impl RecoveryPeers {
         let name = self.name_of(peer).filter(|_| self.node.store.leases().gate().is_some() && !self.is_stopping());
         self.takeover_requests.answer(name, lists) as u64
     }
+}
+
+pub(super) fn encode_suspect_slots(cluster: &ClusterState) -> Vec<u8> {
+    cluster.slots.read(|table| table.suspect().to_string()).into_bytes()
+}
+
+/// The slots that any of the peers suspects.
+pub(super) fn decode_suspect_slots(responses: &RpcResponses) -> SlotSet {
+    let parse = |(_, fields): &(_, RpcArgs)| SlotSet::parse(str::from_utf8(fields.first()?).ok()?);
+    let mut slots = SlotSet::default();
+    responses.received.iter().filter_map(parse).for_each(|suspect| slots.extend_from(&suspect));
+    slots
 }
 
 fn id_of(node: &str) -> &str {

@@ -78,36 +78,14 @@ fn locks_survive_a_move_key_by_key_off_a_promoted_replica_that_waits_for_a_dead_
 }
 
 #[test]
-fn a_new_node_grants_nothing_in_a_slot_whose_round_is_queued_behind_another() {
-    let mut deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::Cluster), 3, LONG_GRACE);
-    deployment.await_first_grants();
-    deployment.upstream.stop_replication();
-    let locks = Locks::take(&deployment, FAILING);
-    deployment.nodes[2].kill();
-    // The round for this move waits for the dead node, and so holds up all others on the healthy master.
-    let cluster = deployment.upstream.cluster();
-    cluster.move_slot(&cluster.key_on(2, "other"), HEALTHY, MoveKind::KeyByKey);
-    let mut healthy = cluster.servers[HEALTHY].side_wire();
-    eventually("that round has begun", || (!healthy.run("KEYS lockgate:slots:*").items().is_empty()).then_some(()));
-    deployment.upstream.fail(Failure::Takeover);
-    await_promoted_replica(&deployment);
-    deployment.upstream.cluster().move_slot(&locks.fenced, HEALTHY, MoveKind::KeyByKey);
-    deployment.add_node();
-    let refusal = deployment.client(3).try_call(&["LOCK.ACQUIRE", &locks.fenced, "rival"]).unwrap_err();
-    assert!(refusal.starts_with("UNAVAILABLE"), "{refusal}");
-    deployment.restart_node(2);
-    eventually("the locks are restored", || {
-        (locks.count_on(&deployment.upstream.cluster().servers[HEALTHY]) == 2).then_some(())
-    });
-}
-
-#[test]
 fn a_healthy_move_does_not_wait_for_a_node_that_had_crashed_before_the_others_came() {
     let mut deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::Cluster), 1, LONG_GRACE);
     deployment.await_first_grants();
     deployment.nodes[0].kill();
     deployment.add_node();
     let mut client = deployment.client(1);
+    let on_target = deployment.upstream.cluster().key_on(HEALTHY, "probe");
+    assert!(client.run(&format!("LOCK.ACQUIRE {on_target} probe")).int() > 0);
     let fence = client.acquire("moved", "ann");
     deployment.upstream.cluster().move_slot(&key("moved"), HEALTHY, MoveKind::KeyByKey);
     client.release("moved", "ann");

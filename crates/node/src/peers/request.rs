@@ -159,8 +159,8 @@ requests! {
     "reread" => CheckAllLocks,
     /// Asks a peer to take over the lists of a node that stops. The response shows its progress. Malformed lists are `None`, and are refused.
     "take_over" => TakeOver { lists: Option<StoredLists> },
-    /// Says that a register has changed. The response is empty, and is sent when the peer has read all registers again, or the sender's
-    /// entry in that of `slot`.
+    /// Says that a register has changed. The response is sent when the peer has read all registers again, or the sender's entry in that of
+    /// `slot`. It has the slots that the peer suspected when it was asked.
     "grantors" => ReadRegisters { wants_response: WantsResponse, slot: Option<u16> },
     /// Has the latest records of keys with long leases. The response is 1 once the peer has them, or 0 if it keeps none.
     "copies" => CopyLeases { is_awaited: bool, copies: Vec<LeaseCopy> },

@@ -47,10 +47,13 @@ impl RecoveryContext {
     ) {
         let Some(gate) = self.node.store.leases().grant_gate() else { return };
         let lacks_memory = self.node.store.leases().usage().unprotected[Unprotected::Memory] > 0;
+        let excluded = roster.excluded_slots();
+        let opens_moved_slots = slots.iter().flat_map(SlotSet::iter).any(|slot| !excluded.contains(slot));
         let recovery = CompletedRecovery {
             epoch: epoch.identity.epoch_name.clone(),
             started_at,
             is_for_moved_slots: slots.is_some(),
+            opens_moved_slots,
             is_late: roster.round_state().is_late,
             slots: slots.unwrap_or_else(|| slots_of(keys)),
             present_nodes: roster.members().map(str::to_owned).collect(),

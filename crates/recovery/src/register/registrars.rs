@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::recovery::register::Departure;
-use lockgate_node::peers::{PeerRpc, RpcOrigin};
+use lockgate_node::peers::{PeerRpc, RpcArgs, RpcOrigin};
 use lockgate_node::settings::LockSettings;
 use lockgate_store::GrantGate;
 use parking_lot::Mutex;
 
 use super::liveness_socket::LivenessSocket;
-use crate::messages::ANSWER_TIMEOUT;
+use crate::messages::{ANSWER_TIMEOUT, encode_suspect_slots};
 
 /// Beyond this number of requests, the oldest gets no response.
 const WAITING_PEERS_MAX: usize = 4096;
@@ -35,6 +35,8 @@ struct WaitingPeer {
     request_id: u64,
     /// Its name in the register, and a slot of that.
     entry: Option<(String, u16)>,
+    /// This node's suspect slots when it was asked.
+    response: RpcArgs,
 }
 
 impl Registrars {
@@ -51,11 +53,12 @@ impl Registrars {
         asked_at: MonotonicTime,
     ) {
         let (id, request_id) = (origin.sender_id.to_owned(), origin.request_id);
+        let response = origin.router.cluster_state().iter().map(|cluster| encode_suspect_slots(cluster)).collect();
         let waiting_peers = &mut self.state.lock().waiting_peers;
         if waiting_peers.len() == WAITING_PEERS_MAX {
             waiting_peers.pop_front();
         }
-        waiting_peers.push_back(WaitingPeer { asked_at, id, request_id, entry });
+        waiting_peers.push_back(WaitingPeer { asked_at, id, request_id, entry, response });
     }
 
     pub(super) fn record_register_read(
@@ -73,12 +76,12 @@ impl Registrars {
             };
             (std::mem::take(waiting_peers), readings.values().map(|(at, _)| *at).min())
         };
-        waiting.retain(|WaitingPeer { asked_at, id, request_id, entry }| {
+        waiting.retain(|WaitingPeer { asked_at, id, request_id, entry, response }| {
             let is_served = match entry {
                 Some((name, slot)) => gate.read(|state| state.has_witnessed(name, *slot, *asked_at)),
                 None => all_read_at.is_none_or(|at| at >= *asked_at),
             };
-            is_served.then(|| rpc.respond(id, *request_id, &[]));
+            is_served.then(|| rpc.respond(id, *request_id, response));
             !is_served && gate.now() < asked_at.plus_ms(ANSWER_TIMEOUT.as_millis() as u64)
         });
         self.state.lock().waiting_peers.append(&mut waiting);

@@ -8,9 +8,10 @@ use lockgate_node::peers::{RpcOrigin, RpcRequest, WantsResponse};
 use lockgate_store::GrantGate;
 use lockgate_upstream::router::Router;
 
-use super::register_slot;
+use super::{register_slot, slots_of};
 use crate::context::RecoveryContext;
 use crate::lookup::master_at;
+use crate::messages::decode_suspect_slots;
 use crate::roster_polls::wait_for_polls;
 
 /// How often `failover.strict` looks whether a node that has not answered has read the entry, or has been removed.
@@ -34,6 +35,15 @@ pub(super) async fn ask_peers_to_read(
         let request =
             RpcRequest::ReadRegisters { wants_response: WantsResponse(true), slot: Some(register_slot(&master.keys)) };
         let responses = recovery.peers.ask_until_answered(&recovery.peers.live_peers(), &request).await;
+        // A peer that has yet to complete a round which this node has completed may still begin a guard.
+        let peers_suspect = decode_suspect_slots(&responses).intersection(&slots_of(&master.keys));
+        if router
+            .cluster_state()
+            .is_some_and(|cluster| !peers_suspect.without(&cluster.slots.read(|table| table.closed_slots())).is_empty())
+        {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            continue;
+        }
         let readers: Vec<String> = responses.received.iter().filter_map(|(id, _)| recovery.peers.name_of(id)).collect();
         if recovery.node.store.leases().has_peers() {
             wait_for_polls(recovery).await;

@@ -19,6 +19,8 @@ pub struct CompletedRecovery {
     pub started_at: MonotonicTime,
     /// The round is for slots that have moved, so their master has no new register.
     pub is_for_moved_slots: bool,
+    /// Such a round has restored some of them. The others stay closed, and get further rounds.
+    pub opens_moved_slots: bool,
     /// The other nodes had completed it without this one.
     pub is_late: bool,
     /// Empty if this node had to recover without a roster.
@@ -74,7 +76,7 @@ impl GrantorState {
         }
         // A round for slots need not list a missing node of their former master.
         let may_have_missed_node =
-            recovery.is_late || !recovery.silent_nodes.is_empty() || (recovery.is_for_moved_slots && !self.is_strict);
+            recovery.is_late || !recovery.silent_nodes.is_empty() || (recovery.opens_moved_slots && !self.is_strict);
         if may_have_missed_node || !missing.is_empty() || !self.guards.is_empty() {
             self.undecided_slots.extend_from(&recovery.slots);
         }

@@ -52,8 +52,6 @@ pub(super) struct Registration {
     pub read_at: MonotonicTime,
     /// The master's slots that wait for a round, as of that reading.
     pub closed_slots: SlotSet,
-    /// Some of those may have lost keys, so their round can end in a guard.
-    pub is_restoring_slots: bool,
     /// When this node last refreshed its entry as a grantor while the master was confirmed.
     pub confirmed_at: Option<MonotonicTime>,
     pub refreshed_at: Option<MonotonicTime>,

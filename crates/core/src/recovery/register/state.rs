@@ -409,7 +409,6 @@ impl GrantorState {
             (registration.written_ms, registration.settled_ms) = (0, 0);
         }
         registration.closed_slots = master.closed_slots.clone();
-        registration.is_restoring_slots = master.may_have_lost_keys && master.closed_slots.overlaps(&master.slots);
         registration.read((register, slot), trip, &self.name, self.grace_ms);
     }
 
@@ -466,9 +465,8 @@ impl GrantorState {
 
     /// Whether this node has read the entry of `node` in the register of `slot` since `asked_at`, and has stored its own guards there.
     pub fn has_witnessed(&self, node: &str, slot: u16, asked_at: MonotonicTime) -> bool {
-        let may_owe_guards = |known: &Registration| {
-            known.is_restoring_slots || self.unreconciled.iter().any(|recovery| recovery.epoch == known.epoch)
-        };
+        let may_owe_guards =
+            |known: &Registration| self.unreconciled.iter().any(|recovery| recovery.epoch == known.epoch);
         let has_read = |known: &Registration| {
             known.read_at >= asked_at && known.others.contains_key(node) && (self.is_strict || !may_owe_guards(known))
         };

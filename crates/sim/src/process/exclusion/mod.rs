@@ -219,6 +219,14 @@ fn by_default_no_lock_has_a_second_holder_on_a_cluster() {
     check(Topology::Cluster, false, 2);
 }
 
+/// In the first seed, it starts just after that slot has left a failed master. In the second, the round must not wait for a dead node.
+#[test]
+fn a_new_node_grants_nothing_in_a_slot_that_awaits_its_round() {
+    for seed in [2_008_420_101, 2_008_420_188] {
+        assert!(with_world(seed, false, |world| run(world, Topology::Cluster, false)).grants > 0);
+    }
+}
+
 #[test]
 fn under_strict_no_lock_has_a_second_holder_on_one_server() {
     check(Topology::Single, true, 4);
