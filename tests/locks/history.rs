@@ -1,5 +1,8 @@
 //! `LOCK.HISTORY`: nodes that are silent or have restarted, who may read it, its memory limit and its metrics.
 
+use std::time::Duration;
+
+use lockgate_testkit::relay::Relay;
 use lockgate_testkit::{Admin, Lockgate, MultiNodeFixture, Quorum, RedisServer, Reply, ServerKind, Wire, eventually};
 
 fn address(client: &Wire) -> Reply {
@@ -263,4 +266,27 @@ fn an_overlap_is_published_and_counted_under_a_label_without_ids() {
         assert!(metrics.contains(line), "{line} is not in {metrics}");
     }
     assert!(!metrics.contains("example.org"));
+}
+
+#[test]
+fn an_overlap_is_found_although_the_replies_of_redis_are_slow() {
+    let server = RedisServer::start();
+    let relay = Relay::start(server.addr());
+    let nodes = [relay.url(), server.url()].map(|url| Lockgate::serve(&["--upstream", &url], None));
+    nodes.iter().for_each(|node| _ = node.await_log("discovered another node"));
+    let [mut ann, mut bob] = nodes.each_ref().map(Lockgate::wire);
+    for client in [&mut ann, &mut bob] {
+        assert_ne!(client.run("LOCK.ACQUIRE first job WAIT 60000"), Reply::Nil);
+    }
+    relay.delay_replies(Duration::from_millis(250));
+    assert_ne!(ann.run("LOCK.ACQUIRE k ann TTL 900"), Reply::Nil);
+    assert_ne!(bob.run("LOCK.ACQUIRE k bob TTL 60000 WAIT 60000"), Reply::Nil);
+    assert_eq!(ann.run("LOCK.RELEASE k ann"), Reply::Int(0));
+    let is_overlap = |event: &&Reply| event.field("event") == Reply::bulk("overlap");
+    eventually("it is recorded", || ann.run("LOCK.HISTORY k").items().iter().find(is_overlap).cloned());
+    relay.delay_replies(Duration::ZERO);
+    eventually("both holders are named", || {
+        let overlap = bob.run("LOCK.HISTORY k").items().iter().find(is_overlap).cloned()?;
+        (["owner", "other_owner"].map(|name| overlap.field(name)) == ["ann", "bob"].map(Reply::bulk)).then_some(())
+    });
 }

@@ -13,7 +13,7 @@ const OWN_NODES: &str = "history.memory = '8mb'";
 cases! {
     the_profile_sums_a_family_over_all_nodes.alone().with_config(OWN_NODES),
     the_profile_has_the_locks_of_libraries.alone().with_config(OWN_NODES),
-    // A node judges a late call once, by what its peer says within 200 ms. Other cases must not delay that answer.
+    // A node asks its peers about few late calls a second. Other cases must not use up those questions.
     a_late_release_while_another_holds_the_lock_is_an_overlap.alone(),
     a_late_extension_on_another_node_is_an_overrun.alone(),
     a_late_release_of_a_library_is_an_overlap.alone().except(END_OF_LIBRARY_LOCKS),

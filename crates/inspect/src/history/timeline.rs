@@ -125,13 +125,24 @@ pub fn find_grants_held_at(timeline: &[HistoryEntry], at_us: u64) -> Vec<History
 }
 
 pub struct Overrun<'a> {
-    pub expiry: &'a HistoryEntry,
-    /// The first conflicting holder after the expiry.
+    /// The hold's expiry, or else its grant.
+    pub last_event: &'a HistoryEntry,
+    pub ended_at_us: u64,
+    /// The first conflicting holder after the hold.
     pub other: Option<OtherHolder>,
 }
 
-/// Finds the expiry of the latest hold of `owner` in `timeline`, which is newest first. `None` if that hold has not expired, or its overrun
-/// is already recorded.
+impl Overrun<'_> {
+    pub fn held_us(&self) -> u64 {
+        match self.last_event.kind {
+            HistoryKind::Expired => self.last_event.elapsed_ms.unwrap_or(0).saturating_mul(1000),
+            _ => self.ended_at_us.saturating_sub(self.last_event.at_us),
+        }
+    }
+}
+
+/// Finds the latest hold of `owner` in `timeline`, which is newest first, if that has expired, or another was granted before anyone ended
+/// it. `None` also if its overrun is already recorded.
 pub fn find_overrun<'a>(timeline: &'a [HistoryEntry], owner: &[u8]) -> Option<Overrun<'a>> {
     let is_about_hold = |entry: &HistoryEntry| {
         entry.owner == owner
@@ -140,13 +151,19 @@ pub fn find_overrun<'a>(timeline: &'a [HistoryEntry], owner: &[u8]) -> Option<Ov
                 HistoryKind::Timeout | HistoryKind::Cancelled | HistoryKind::Deadlock | HistoryKind::Lost
             )
     };
-    let at = timeline.iter().position(is_about_hold).filter(|at| timeline[*at].kind == HistoryKind::Expired)?;
+    let at = timeline.iter().position(is_about_hold)?;
+    let last_event = &timeline[at];
     let is_shared = |entry: &HistoryEntry| entry.hold.is_some_and(HoldId::is_in_group);
     let is_rival =
-        |entry: &&HistoryEntry| entry.kind == HistoryKind::Acquired && !(is_shared(entry) && is_shared(&timeline[at]));
+        |entry: &&HistoryEntry| entry.kind == HistoryKind::Acquired && !(is_shared(entry) && is_shared(last_event));
     let other = timeline[..at].iter().rfind(is_rival);
+    let ended_at_us = match last_event.kind {
+        HistoryKind::Expired => last_event.at_us,
+        HistoryKind::Acquired => other?.at_us,
+        _ => return None,
+    };
     let other = other.map(|grant| OtherHolder { owner: grant.owner.clone(), client: grant.client.clone() });
-    Some(Overrun { expiry: &timeline[at], other })
+    Some(Overrun { last_event, ended_at_us, other })
 }
 
 /// The next hold that cannot overlap the one at `at`.
@@ -215,6 +232,18 @@ mod tests {
             Vec::from_iter(grants.iter().map(|grant| grant.owner.escape_ascii().to_string())).join(" ")
         };
         assert_eq!([10, 15, 20, 25, 35, 55, 65].map(held_at), ["", "ann", "ann", "", "bob", "dan cat", "dan"]);
+    }
+
+    #[test]
+    fn a_hold_that_nobody_has_ended_is_overrun_from_the_next_grant() {
+        let [first, second] = [1, 2].map(HoldId::from_number);
+        let [ann, bob] = [entry(Acquired, 10, "ann", first), entry(Acquired, 40, "bob", second)];
+        let timeline = [bob.clone(), ann.clone()];
+        let overrun = find_overrun(&timeline, b"ann").unwrap();
+        assert_eq!((overrun.ended_at_us, overrun.held_us()), (40_000, 30_000));
+        assert_eq!(overrun.other.unwrap().owner, b"bob");
+        assert!(find_overrun(&timeline, b"bob").is_none());
+        assert!(find_overrun(&[bob, entry(Released, 20, "ann", first), ann], b"ann").is_none());
     }
 
     #[test]

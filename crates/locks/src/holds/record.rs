@@ -9,8 +9,10 @@ use lockgate_telemetry::events::EventClient;
 
 use crate::events::FamilyTag;
 
-/// A node counts a lease from the reply, so by its clock the lease ends this much later than on the upstream, at most.
+/// A node counts a lease from the reply, so by its clock the lease ends later than on the upstream: usually by less than this.
 pub const LEASE_END_LAG_MS: u64 = 50;
+/// The same lag on a busy machine or a slow network, which is when holders overrun their leases.
+const SLOW_LEASE_END_LAG_MS: u64 = 1000;
 
 /// The flags and the lease count share a word with the time of the grant, which keeps a record at 40 bytes.
 const FLAG_BITS: u32 = 13;
@@ -165,8 +167,15 @@ impl HoldRecord {
 
     /// When the lease ran out, if that has happened on the upstream and this node has seen no release.
     pub fn lapsed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        let until =
-            self.expires_at().filter(|until| *until <= now.plus_ms(LEASE_END_LAG_MS) && !self.is_unverified())?;
-        Some(until.min(now))
+        self.lease_end_until(now.plus_ms(LEASE_END_LAG_MS)).map(|until| until.min(now))
+    }
+
+    /// Whether the lease has run out, if the reply to its grant was slow.
+    pub fn may_have_lapsed(&self, now: MonotonicTime) -> bool {
+        self.lease_end_until(now.plus_ms(SLOW_LEASE_END_LAG_MS)).is_some()
+    }
+
+    fn lease_end_until(&self, latest: MonotonicTime) -> Option<MonotonicTime> {
+        self.expires_at().filter(|until| *until <= latest && !self.is_unverified())
     }
 }

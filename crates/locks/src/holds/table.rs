@@ -124,6 +124,8 @@ impl LeaseEndRecorder {
     fn record(&self, key_hash: u64, hold: &HoldRecord, now: MonotonicTime) {
         if let Some(at) = hold.lapsed_at(now) {
             self.events.emit(Event::LeaseRanOut { key_hash, hold: hold.id }, at);
+        }
+        if hold.may_have_lapsed(now) {
             self.lapsed.insert(key_hash, hold.id);
         }
     }
@@ -196,9 +198,11 @@ impl HoldTable {
         let is_repeat = hold.id == new.id && new.id.fence().is_some() && hold.expires_at().is_some();
         if is_repeat {
             shard.unreleased.take(hash, hold);
-        } else if hold.lapsed_at(now).is_some() {
+        } else {
             self.ends.record(hash, hold, now);
-            shard.unreleased.note(hash, hold, true, now);
+            if hold.lapsed_at(now).is_some() {
+                shard.unreleased.note(hash, hold, true, now);
+            }
         }
         let replaced =
             std::mem::replace(hold, if is_repeat { hold.repeated(new, now) } else { HoldRecord::new(new, now) });
@@ -395,12 +399,12 @@ impl HoldTable {
         if hold.is_ended() { EndedHoldStatus::Unknown } else { EndedHoldStatus::Expired }
     }
 
-    /// Whether a lease has ended without a release: that of a library's `hold`, or of any `LOCK.*` hold if `hold` is `None`. Once the
+    /// Whether a lease may have ended without a release: that of a library's `hold`, or of any `LOCK.*` hold if `hold` is `None`. Once the
     /// hold's record is gone, this returns `true` only once.
     pub(super) fn take_lapsed(&self, key: &LockKey, hold: Option<HoldId>, now: MonotonicTime) -> bool {
         let (hash, shard) = self.shard(key);
         let is_named = |id: HoldId| hold.map_or(id.fence().is_some(), |hold| hold == id);
-        let is_lapsed = |record: &HoldRecord| is_named(record.id) && record.lapsed_at(now).is_some();
+        let is_lapsed = |record: &HoldRecord| is_named(record.id) && record.may_have_lapsed(now);
         self.ends.lapsed.take(hash, hold) || shard.records.get(hash).is_some_and(is_lapsed)
     }
 

@@ -88,13 +88,18 @@ impl PeerRpc {
 
     /// Like [`Self::query_all`], but skips the peers in `except`.
     pub async fn query_all_except(&self, request: RpcRequest, except: &[Arc<str>]) -> RpcResponses {
+        self.query_all_within(RPC_TIMEOUT, request, except).await
+    }
+
+    /// Like [`Self::query_all_except`], with another timeout.
+    pub async fn query_all_within(&self, timeout: Duration, request: RpcRequest, except: &[Arc<str>]) -> RpcResponses {
         if self.membership.is_alone() {
             return RpcResponses::default();
         }
         let (reachable, unreachable) = self.split_by_reachability(except);
         let mut responses = match reachable.is_empty() {
             true => RpcResponses::default(),
-            false => self.query_nodes(RPC_TIMEOUT, reachable, &request).await,
+            false => self.query_nodes(timeout, reachable, &request).await,
         };
         responses.silent_peers.extend(unreachable);
         responses

@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockgate_core::client::ClientLabel;
 use lockgate_core::detect::KeyScope;
@@ -35,6 +36,12 @@ pub(super) struct Collected {
     pub silent_nodes: Vec<Arc<str>>,
 }
 
+impl Collected {
+    pub fn has_all_nodes(&self) -> bool {
+        self.silent_nodes.is_empty() && self.nodes_without_history.is_empty()
+    }
+}
+
 pub struct HistoryCollector {
     pub node: Arc<Node>,
     pub holds: Arc<Holds>,
@@ -52,11 +59,13 @@ impl HistoryCollector {
         count: u64,
         unix_us: RangeInclusive<u64>,
         silent_nodes: &[Arc<str>],
+        timeout: Duration,
     ) -> Collected {
         let (since_us, until_us) = (Some(*unix_us.start()), Some(*unix_us.end()));
         let request = RpcRequest::ReadHistory { key: key.clone(), count, until_us, since_us };
         let local = (self.node.membership.local_node().id.clone(), self.read_local(key, count, &unix_us));
-        let RpcResponses { received, mut silent_peers } = self.node.rpc.query_all_except(request, silent_nodes).await;
+        let RpcResponses { received, mut silent_peers } =
+            self.node.rpc.query_all_within(timeout, request, silent_nodes).await;
         silent_peers.extend_from_slice(silent_nodes);
         let remote = received.into_iter().map(|(node, fields)| (node.clone(), NodeHistory::decode(&fields, node)));
         let (mut found, mut entries) = (Collected { silent_nodes: silent_peers, ..Collected::default() }, Vec::new());
@@ -78,8 +87,7 @@ impl HistoryCollector {
             });
         }
         // A missing node may have seen the release.
-        let has_all_nodes = found.silent_nodes.is_empty() && found.nodes_without_history.is_empty();
-        entries.retain(|entry| has_all_nodes || entry.kind != HistoryKind::Expired);
+        entries.retain(|entry| found.has_all_nodes() || entry.kind != HistoryKind::Expired);
         Collected { timeline: merge_timeline(entries, current), ..found }
     }
 

@@ -21,7 +21,7 @@ use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_locks::context::RequestContext;
 use lockgate_node::hold_id::HoldId;
-use lockgate_node::peers::{HistorySearch, RpcOrigin};
+use lockgate_node::peers::{HistorySearch, RPC_TIMEOUT, RpcOrigin};
 use lockgate_node::reply::{CallResult, array};
 use lockgate_resp::commands::lock_args::HistoryArgs;
 use lockgate_store::{HoldSelection, Store, StoreError};
@@ -227,7 +227,8 @@ impl HistoryQuery {
         gaps: &mut Gaps,
     ) -> (Vec<HistoryEntry>, u64) {
         let count = if filter.owner.is_some() { COUNT_MAX } else { filter.count as u64 };
-        let memory = self.collector.collect(&filter.key, current, count, filter.unix_us(), silent_nodes).await;
+        let memory =
+            self.collector.collect(&filter.key, current, count, filter.unix_us(), silent_nodes, RPC_TIMEOUT).await;
         let memory_since_us = memory.nodes.iter().map(|history| history.since_us).max().unwrap_or(u64::MAX);
         memory.nodes.into_iter().for_each(|history| gaps.add_memory(history));
         memory.silent_nodes.iter().for_each(|node| gaps.add(node, Gap::Silent));

@@ -1,5 +1,7 @@
 //! Finds out from the history whether a release or extension that failed has come after its lease, and who has had the lock meanwhile.
 
+use std::time::Duration;
+
 use lockgate_locks::events::{Event, EventStream, Overrun};
 use lockgate_locks::holds::LateCall;
 use lockgate_node::peers::RpcRequest;
@@ -9,6 +11,8 @@ use crate::history::{HistoryKind, find_overrun};
 
 /// The grant is looked for among this many events of its key.
 const EVENTS_SEARCHED: u64 = 1000;
+/// No client waits for the result, and a call is judged only once, so a busy peer gets more time than for a query.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs until dropped.
 pub async fn report_overruns(collector: &HistoryCollector, stream: &EventStream) {
@@ -23,23 +27,28 @@ pub async fn report_overruns(collector: &HistoryCollector, stream: &EventStream)
 
 async fn has_lapsed_on_peer(collector: &HistoryCollector, call: &LateCall) -> bool {
     let request = RpcRequest::HasLapsed { key: call.key.clone(), owner: call.owner.to_vec(), is_token: call.is_token };
-    !collector.node.membership.is_alone() && collector.node.rpc.query_all(request).await.sum_counts() > 0
+    collector.node.rpc.query_all_within(PEER_TIMEOUT, request, &[]).await.sum_counts() > 0
 }
 
 async fn report_if_overrun(collector: &HistoryCollector, stream: &EventStream, call: &LateCall) {
     let LateCall { key, client, at, .. } = call;
     let owner = if call.is_token { collector.holds.shown_owner(key, &call.owner, None) } else { call.owner[..].into() };
     let at_us = collector.node.clock.unix_us_at(*at);
-    let mut timeline = collector.collect(key, &[], EVENTS_SEARCHED, 0..=u64::MAX, &[]).await.timeline;
+    let collected = collector.collect(key, &[], EVENTS_SEARCHED, 0..=u64::MAX, &[], PEER_TIMEOUT).await;
+    // A missing node may have seen the release.
+    if !collected.has_all_nodes() {
+        return;
+    }
+    let mut timeline = collected.timeline;
     // The owner may have taken the lock again by now.
     timeline.retain(|entry| entry.at_us <= at_us || entry.kind == HistoryKind::Expired);
     let Some(overrun) = find_overrun(&timeline, &owner) else { return };
     let overrun = Overrun {
         client,
         is_token: call.is_token,
-        hold: overrun.expiry.hold,
-        lease_us: overrun.expiry.elapsed_ms.unwrap_or(0).saturating_mul(1000),
-        late_us: at_us.saturating_sub(overrun.expiry.at_us),
+        hold: overrun.last_event.hold,
+        lease_us: overrun.held_us(),
+        late_us: at_us.saturating_sub(overrun.ended_at_us),
         other: overrun.other.as_ref(),
     };
     stream.emit(Event::Overrun { key, owner: &owner, overrun: &overrun }, *at);
