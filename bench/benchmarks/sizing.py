@@ -106,7 +106,8 @@ def _idle_row(options: Options, upstream: OneServer, nodes: list[Node]) -> tuple
         traffic = int(stats["total_net_output_bytes"]), int(stats["total_commands_processed"]) / len(nodes)
         return time.monotonic(), *traffic, machine.cpu_us(upstream.masters), machine.cpu_us(nodes) / len(nodes)
 
-    time.sleep(options.size(5, 0))
+    # A node keeps its entry in the register for 5 s after its last grant.
+    time.sleep(options.size(10, 0))
     before = totals()
     time.sleep(options.size(10, 1))
     seconds, *amounts = (now - earlier for now, earlier in zip(totals(), before, strict=True))

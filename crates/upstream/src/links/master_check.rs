@@ -12,7 +12,7 @@ use super::ServerLinks;
 use super::settings::RejoinTiming;
 use crate::connect::HandshakeMode;
 use crate::epoch::MasterIdentity;
-use crate::wire::{INFO_REPLICATION_COMMAND, command_bytes};
+use crate::wire::command_bytes;
 
 /// How often a master that is down is tried at most.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(50);
@@ -53,21 +53,19 @@ impl ServerLinks {
                 return;
             }
         }
-        if let Some((gate, identity)) = self.epoch_gate().zip(self.identify_on_new_connection(timing).await) {
+        if let Some((gate, identity)) = self.epoch_gate().zip(self.identify_on_new_connection().await) {
             gate.observe(&self.endpoint().address, identity);
         }
     }
 
-    async fn identify_on_new_connection(&self, timing: RejoinTiming) -> Option<MasterIdentity> {
+    async fn identify_on_new_connection(&self) -> Option<MasterIdentity> {
         let key = self.connector.service_link_key();
         // A failure is not recorded while the open links work. A full server or an expired password would otherwise take them out of use.
         let connected = match self.is_available() {
             true => self.connector.connect(HandshakeMode::Full, &key, self.connector.silence_timeout()).await,
             false => self.reachability.connect(&key).await,
         };
-        let mut link = connected.ok()?;
-        let info = timeout(timing.check_interval, link.request_one(INFO_REPLICATION_COMMAND)).await.ok()?.ok()?;
-        (!info.starts_with(b"-")).then(|| MasterIdentity::new(link.run_id.as_deref(), &info))
+        Some(connected.ok()?.identity).filter(|identity| *identity != MasterIdentity::default())
     }
 
     /// Has the Sentinels or cluster nodes asked for as long as a check gets no answer.
