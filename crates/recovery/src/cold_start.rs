@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lockgate_config::url::Address;
+use lockgate_core::recovery::register::is_reconciled_in;
 use lockgate_store::recovery::MasterConnection;
 use lockgate_store::{ErrorKind, StoreError};
 use lockgate_upstream::epoch::{MasterIdentity, StartWait};
@@ -26,9 +27,10 @@ use crate::context::RecoveryContext;
 /// How often a master that has not answered is asked again, and the roster is read during the wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Until when earlier nodes may still reconnect to this master. `None` if there is no reason to wait.
+/// Until when earlier nodes may still reconnect to this master, if it has no roster. `None` if there is no reason to wait.
 pub async fn rejoin_deadline(
     recovery: &RecoveryContext,
+    master: &LockMaster,
     connection: &mut MasterConnection,
     identity: &MasterIdentity,
 ) -> Result<Option<Instant>, StoreError> {
@@ -37,7 +39,21 @@ pub async fn rejoin_deadline(
     }
     let rejoin_time = Duration::from_millis(recovery.node.settings.failover.cold_start_wait_ms);
     let left = connection.time_as_master(identity).await?.map(|age| rejoin_time.saturating_sub(age));
-    Ok(left.filter(|left| !left.is_zero()).map(|left| Instant::now() + left))
+    let Some(deadline) = left.filter(|left| !left.is_zero()).map(|left| Instant::now() + left) else { return Ok(None) };
+    Ok((!was_recovered(master, connection, identity).await?).then_some(deadline))
+}
+
+/// A resharding takes a master's roster away with its lowest slot. Its register still shows that nodes have recovered its epoch.
+async fn was_recovered(
+    master: &LockMaster,
+    connection: &mut MasterConnection,
+    identity: &MasterIdentity,
+) -> Result<bool, StoreError> {
+    let Some(steady_slot) = master.keys.steady_slot() else { return Ok(false) };
+    match connection.read_register(steady_slot).await {
+        Err(error) if error.is_permanent_refusal() || error.is_caused_by_move() => Ok(false),
+        read => Ok(is_reconciled_in(read?, &identity.epoch_name)),
+    }
 }
 
 pub fn log_wait(recovery: &RecoveryContext, master: &Address, until: Instant) {
@@ -102,7 +118,7 @@ async fn find_wait(
 ) -> Result<Option<(StartWait, MasterConnection)>, StoreError> {
     let mut connection = MasterConnection::open(master, recovery.node.store.leases().clone()).await?;
     let (identity, _) = connection.identify().await?;
-    let until = rejoin_deadline(recovery, &mut connection, &identity).await?.filter(|_| !identity.is_replica);
+    let until = rejoin_deadline(recovery, master, &mut connection, &identity).await?.filter(|_| !identity.is_replica);
     match until {
         Some(until) if connection.read_roster().await?.round().is_none() => {
             let address = master.links.endpoint().address.clone();

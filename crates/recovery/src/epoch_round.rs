@@ -362,7 +362,8 @@ impl RoundDriver for EpochRound<'_> {
             return Ok(read);
         }
         if read.0.round().is_none()
-            && let Some(deadline) = rejoin_deadline(self.recovery, &mut connections.owner, &self.epoch.identity).await?
+            && let Some(deadline) =
+                rejoin_deadline(self.recovery, self.master, &mut connections.owner, &self.epoch.identity).await?
         {
             if !self.recovery.node.store.leases().is_starting() {
                 log_wait(self.recovery, &self.epoch.address, deadline);

@@ -116,3 +116,24 @@ fn the_round_of_another_node_ends_the_wait() {
     eventually("the node is ready", || (Admin::of(&waiting).ask("GET", "/readyz").status == 200).then_some(()));
     assert_eq!(waiting.wire().run("LOCK.ACQUIRE k bob"), Reply::Nil);
 }
+
+#[test]
+fn a_master_whose_roster_has_moved_away_causes_no_wait() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let keys = [0, 1, 2].map(|master| cluster.key_on(master, "k"));
+    let mut first = start_node(&cluster.url(), "2s");
+    let mut client = first.wire();
+    for key in &keys {
+        client.run(&format!("LOCK.ACQUIRE {key} ann WAIT 60000")).int();
+        client.releases(key, "ann");
+    }
+    first.terminate();
+    first.exit();
+    let in_lowest_slot = "{la2}";
+    assert_eq!(cluster.slot(in_lowest_slot), 0);
+    cluster.migrate_slot(in_lowest_slot, 1);
+
+    let second = start_node(&cluster.url(), ENDLESS_GRACE);
+    second.wire().acquires(&keys[0], "bob");
+    assert!(!second.output().contains("waiting for earlier nodes"));
+}

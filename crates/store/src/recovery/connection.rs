@@ -208,6 +208,11 @@ impl MasterConnection {
         self.read_hash(&companion::slot_roster_keys(steady_slot)[0]).await
     }
 
+    /// Like [`Self::read_roster`], for the register of a cluster's master.
+    pub async fn read_register(&mut self, steady_slot: Slot) -> Result<Roster> {
+        self.read_hash(&companion::roster_keys(Some(steady_slot))[0]).await
+    }
+
     async fn read_hash(&mut self, key: &[u8]) -> Result<Roster> {
         self.select(self.leases.roster_db().get()).await?;
         Ok(parse_roster(self.call(&[b"HGETALL", key]).await?.as_array()?))

@@ -117,6 +117,11 @@ pub fn has_active_grantor(roster: &Roster) -> bool {
         .any(|(_, value)| split_tag(value).and_then(|(_, text)| Grantor::parse(text)).is_some_and(|it| it.bound_ms > 0))
 }
 
+/// Whether a node has reconciled this register of a cluster's master in `epoch`.
+pub fn is_reconciled_in(register: Roster, epoch: &str) -> bool {
+    !epoch.is_empty() && Register::of(register, epoch, true).is_some_and(|register| register.is_reconciled())
+}
+
 impl Register {
     /// `None` if the roster is that of another epoch. A return to a former master keeps the epoch's name, and changes its first fence.
     /// In a cluster, the register has a slot of its own, and a round that is listed there may be another master's.
