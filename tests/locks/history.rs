@@ -198,13 +198,16 @@ fn a_restricted_scan_of_a_quorum_leaves_no_denials() {
     ["lock:a", "lock:b", "native"].iter().for_each(|key| _ = client.acquires(key, "bob"));
     client.run("AUTH ann pw");
     let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
-    while keys.is_empty() || cursor != "0" {
+    loop {
         let page = client.run(&format!("LOCK.LIST {cursor} COUNT 1000"));
         keys.extend(page.items()[1].items().iter().map(|lock| lock.field("key").text()));
-        keys.dedup();
-        assert_eq!(keys, ["lock:a"]);
         cursor = page.items()[0].text();
+        if cursor == "0" {
+            break;
+        }
     }
+    keys.dedup();
+    assert_eq!(keys, ["lock:a"]);
     masters.iter_mut().for_each(|master| assert_eq!(master.run("ACL LOG").items(), []));
 }
 

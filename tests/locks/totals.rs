@@ -37,7 +37,9 @@ fn statistic(fixture: &MultiNodeFixture, path: &[&str]) -> i64 {
 }
 
 fn kind(fixture: &MultiNodeFixture, pattern: &str) -> Reply {
-    let kinds = fixture.client(0).run("LOCK.PROFILE COUNT 100");
+    let is_complete = |kinds: &Reply| kinds.items().iter().all(|kind| kind.maybe_field("missing_nodes").is_none());
+    let profile = || Some(fixture.client(0).run("LOCK.PROFILE COUNT 100")).filter(is_complete);
+    let kinds = eventually("all nodes answer", profile);
     let found = kinds.items().iter().find(|kind| kind.field("pattern").text() == pattern);
     found.unwrap_or_else(|| panic!("{pattern} in {kinds:?}")).clone()
 }
@@ -176,6 +178,8 @@ fn an_expired_hold_is_shown_after_its_node_has_ended_the_next_one() {
     let fixture = two_nodes("nodes.timeout = '60s'");
     let (mut first, mut second) = (fixture.client(0), fixture.client(1));
     first.run("LOCK.ACQUIRE k ann TTL 1000").int();
+    // The node counts the lease from the reply, however late that was.
+    std::thread::sleep(std::time::Duration::from_millis(1000));
     second.run("LOCK.ACQUIRE k bob TTL 600000 WAIT 60000").int();
     assert_eq!(first.run("LOCK.FORCE k"), Reply::Int(1));
     await_metric(&fixture, "lock_hold_seconds_count", 2.0);

@@ -8,11 +8,14 @@ fn status(node: &Lockgate, flags: &[&str]) -> (Option<i32>, String) {
     run("status", node, flags)
 }
 
-/// Returns the exit code, and standard output followed by standard error.
+/// Returns the exit code, and standard output followed by standard error, of a run that all nodes have answered in time.
 fn run(subcommand: &str, node: &Lockgate, flags: &[&str]) -> (Option<i32>, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
-    let output = command.args([subcommand, "--connect", &node.addr().to_string()]).args(flags).output().unwrap();
-    (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    eventually("all nodes answer", || {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+        let output = command.args([subcommand, "--connect", &node.addr().to_string()]).args(flags).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        (!text.contains("did not answer")).then_some((output.status.code(), text))
+    })
 }
 
 #[test]

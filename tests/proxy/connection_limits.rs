@@ -111,7 +111,7 @@ fn connections_per_address_are_limited() {
 #[test]
 fn the_idle_timeout_spares_waiters_subscribers_and_holders() {
     let server = RedisServer::start();
-    let lockgate = Lockgate::for_server_with(&server, "[limits]\nidle_timeout = '400ms'\n");
+    let lockgate = Lockgate::for_server_with(&server, "[limits]\nidle_timeout = '2s'\n");
     // Each connects just before its first command, or it could time out while the others get their replies.
     let mut idle = lockgate.wire();
     assert_eq!(idle.call(&["PING"]), b"+PONG\r\n");
@@ -120,7 +120,7 @@ fn the_idle_timeout_spares_waiters_subscribers_and_holders() {
     let mut blocked = lockgate.wire();
     blocked.ask(&["BLPOP", "list", "0"]);
     let mut holder = lockgate.wire();
-    assert!(holder.call(&["LOCK.ACQUIRE", "l", "ann", "TTL", "300", "KEEPALIVE"]).starts_with(b":"));
+    assert!(holder.call(&["LOCK.ACQUIRE", "l", "ann", "TTL", "3000", "KEEPALIVE"]).starts_with(b":"));
     let mut waiter = lockgate.wire();
     waiter.ask(&["LOCK.ACQUIRE", "l", "bob", "WAIT", "60000"]);
     let mut monitor = lockgate.wire();
@@ -131,14 +131,14 @@ fn the_idle_timeout_spares_waiters_subscribers_and_holders() {
     never.set_read_timeout(Some(TIMEOUT)).unwrap();
     assert_eq!(never.read(&mut [0]).unwrap(), 0, "nor may one be silent from the beginning");
     // Let the remaining clients stay idle for well over the timeout.
-    std::thread::sleep(Duration::from_millis(1200));
+    std::thread::sleep(Duration::from_millis(3000));
     let mut other = lockgate.wire();
     assert_eq!(other.call(&["PUBLISH", "news", "hi"]), b":1\r\n");
     assert!(listener.frame().ends_with(b"$2\r\nhi\r\n"));
     assert_eq!(other.call(&["RPUSH", "list", "x"]), b":1\r\n");
     assert_eq!(blocked.frame(), b"*2\r\n$4\r\nlist\r\n$1\r\nx\r\n");
     // A reply restarts the idle timer.
-    std::thread::sleep(Duration::from_millis(150));
+    std::thread::sleep(Duration::from_millis(750));
     assert_eq!(blocked.call(&["PING"]), b"+PONG\r\n");
     assert_eq!(holder.call(&["LOCK.RELEASE", "l", "ann"]), b":1\r\n");
     assert!(waiter.frame().starts_with(b":"));

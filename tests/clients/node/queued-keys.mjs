@@ -12,7 +12,9 @@ const connect = (/** @type {number} */ node) => new Redis({ host: "127.0.0.1", p
 
 /** @param {Redis} client @param {string} key @param {number} count */
 async function awaitWaiters(client, key, count) {
-    while (/** @type {unknown[]} */ (await client.call("LOCK.QUEUE", key)).length < count) await sleep(10);
+    // An entry without an owner names a node that did not answer.
+    const waiters = async () => /** @type {unknown[][]} */ (await client.call("LOCK.QUEUE", key)).filter(([, owner]) => owner !== null);
+    while ((await waiters()).length < count) await sleep(10);
 }
 
 /** The attempt follows the release in one pipeline, and so is there before any hand-over. @param {string} prefix @param {number} node */

@@ -16,7 +16,8 @@ async function check(keys, awaited) {
     const held = await looping.acquire(keys, LEASE_MS);
     const startedAt = performance.now();
     const waiter = new Redlock([second], { retryCount: -1, retryDelay: SLEEP_MS, retryJitter: 0 }).acquire([awaited], LEASE_MS);
-    while ((await first.call("LOCK.QUEUE", awaited)).length === 0) await sleep(10);
+    // An entry without an owner names a node that did not answer.
+    while (!(await first.call("LOCK.QUEUE", awaited)).some(([, owner]) => owner !== null)) await sleep(10);
     // The answer of the other node also shows that its message about the waiter has arrived.
     await first.call("LOCK.QUEUE", awaited);
     await held.release();

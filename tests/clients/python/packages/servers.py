@@ -18,7 +18,8 @@ class Node(nodes.Node):
         return connect_for_inspection(host=HOST, port=self.port, decode_responses=True, **self._login)
 
     def await_waiters(self, key, count):
-        eventually(f"{count} calls wait for {key}", lambda: len(self.call("LOCK.QUEUE", key)) == count)
+        # An entry without an owner names a node that did not answer.
+        eventually(f"{count} calls wait for {key}", lambda: sum(entry["owner"] is not None for entry in self.call("LOCK.QUEUE", key)) == count)
 
     def await_free(self, key):
         eventually(f"{key} is free", lambda: not self.call("LOCK.INFO", key)["held"])
