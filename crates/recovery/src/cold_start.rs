@@ -44,7 +44,7 @@ pub async fn rejoin_deadline(
 }
 
 /// A resharding takes a master's roster away with its lowest slot. Its register still shows that nodes have recovered its epoch.
-async fn was_recovered(
+pub async fn was_recovered(
     master: &LockMaster,
     connection: &mut MasterConnection,
     identity: &MasterIdentity,

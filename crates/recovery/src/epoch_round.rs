@@ -10,19 +10,19 @@ use lockgate_core::recovery::{
 use lockgate_node::Node;
 use lockgate_store::StoreError;
 use lockgate_telemetry::events::SystemEvent;
-use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::epoch::{Epoch, Version};
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 use tokio::time::Instant;
 
-use crate::cold_start::{log_wait, rejoin_deadline};
+use crate::cold_start::{log_wait, rejoin_deadline, was_recovered};
 use crate::connections::{Connections, verify};
 use crate::context::RecoveryContext;
 use crate::logic::{DigestList, EpochFacts, Outcome, Participant, Preparation, RecordSelection, RoundTarget};
 use crate::lookup::is_roster_refused;
 use crate::records::{all_records, highest_numbers};
 use crate::restorer::Restorer;
-use crate::roster_polls::wait_until_seen;
+use crate::roster_polls::{lacks_channels, wait_until_seen};
 use crate::round::{RoundDriver, RoundRunner};
 use crate::status::{EpochStart, RecoveryTotals};
 
@@ -119,30 +119,59 @@ impl<'a> EpochRound<'a> {
         if self.prior_knowledge == PriorKnowledge::None {
             wait_until_seen(self.recovery, runner.participant.roster()).await;
         }
-        if let Some(cluster) = cluster {
-            let mut under_way = self.slots_being_restored(runner.connections).await?;
-            // A slot's round can still be queued behind another, and then only the peers know of it.
-            if !self.has_failed_over() {
-                self.recovery.wait_for_peer_discovery().await;
-                under_way.extend_from(&self.recovery.peers.ask_for_suspect_slots().await.intersection(&owned));
-            }
-            cluster.slots.update(|table| {
-                table.finish_epoch_round(&owned, begun_at, &excluded);
-                table.mark_suspect(&under_way);
-            });
-        }
+        self.open_slots(runner.connections, begun_at, &excluded).await?;
         let roster = if is_alone { Roster::default() } else { runner.participant.roster().clone() };
         let min_trusted_fence = (!is_alone).then(|| self.min_trusted_fence(&roster));
-        if self.prior_knowledge != PriorKnowledge::OtherMasters {
-            self.recovery.report_recovery(
-                (&self.master.keys, self.epoch),
-                (None, round_started_at),
-                &roster,
-                runner.restorer.totals.has_lost_hold,
-            );
-        }
+        self.report_to_register(round_started_at, &roster, runner.restorer.totals.has_lost_hold);
         self.record_completion(&roster, runner.restorer.totals, started_at);
         Ok(Recovered { min_trusted_fence, refusal: runner.restorer.refusal })
+    }
+
+    /// Recovers an epoch without a round, if other nodes have recovered it and this one has nothing to restore. Returns whether it has.
+    /// A resharding moves the roster's slot faster than a round can run.
+    pub async fn recover_without_round(self, connections: &mut Connections<'_>) -> Result<bool, StoreError> {
+        let (recovery, identity) = (self.recovery, &self.epoch.identity);
+        // Without channels, only the roster makes this node known to the others.
+        let cluster = self.router.cluster_state().filter(|_| !self.has_failed_over() && !lacks_channels(recovery));
+        let Some(begun_at) = cluster.map(|cluster| cluster.slots.version()) else { return Ok(false) };
+        let (store, connection) = (&recovery.node.store, &mut connections.owner);
+        let started_at = store.leases().now();
+        verify(connection, identity).await?;
+        if !was_recovered(self.master, connection, identity).await? {
+            return Ok(false);
+        }
+        store.leases().numbers().raise_all(store.fences().fence_floor() - 1);
+        self.open_slots(connections, begun_at, &ExcludedSlots::default()).await?;
+        self.report_to_register(started_at, &Roster::default(), false);
+        Ok(true)
+    }
+
+    /// In a cluster, opens the slots that have waited for this epoch since `begun_at`, except those that need a round of their own.
+    async fn open_slots(
+        &self,
+        connections: &mut Connections<'_>,
+        begun_at: Version,
+        excluded: &ExcludedSlots,
+    ) -> Result<(), StoreError> {
+        let Some(cluster) = self.router.cluster_state() else { return Ok(()) };
+        let owned = self.master.keys.slots();
+        let mut under_way = self.slots_being_restored(connections).await?;
+        // A slot's round can still be queued behind another, and then only the peers know of it.
+        if !self.has_failed_over() {
+            self.recovery.wait_for_peer_discovery().await;
+            under_way.extend_from(&self.recovery.peers.ask_for_suspect_slots().await.intersection(&owned));
+        }
+        cluster.slots.update(|table| {
+            table.finish_epoch_round(&owned, begun_at, excluded);
+            table.mark_suspect(&under_way);
+        });
+        Ok(())
+    }
+
+    fn report_to_register(&self, started_at: MonotonicTime, roster: &Roster, has_lost_hold: bool) {
+        if self.prior_knowledge != PriorKnowledge::OtherMasters {
+            self.recovery.report_recovery((&self.master.keys, self.epoch), (None, started_at), roster, has_lost_hold);
+        }
     }
 
     /// Lists this node in the roster of an epoch that is open here, and waits until the round is complete.

@@ -220,8 +220,10 @@ impl<'a> MasterMonitor<'a> {
         }
         let (router, address, gate, was_open) = (self.router, self.address, self.gate, epoch.is_recovered());
         // The other nodes look for the roster by the newest map. An open node's wait must not keep it from the next epoch.
+        let has_roster_moved =
+            || master_at(router, address).is_some_and(|now| now.keys.first_slot() != master.keys.first_slot());
         let is_outdated = || {
-            master_at(router, address).is_some_and(|now| now.keys.first_slot() != master.keys.first_slot())
+            has_roster_moved()
                 || (was_open
                     && (gate.epochs_at(address).iter().any(|epoch| !epoch.is_open())
                         || self.has_poll_shown_new_epoch()))
@@ -229,9 +231,18 @@ impl<'a> MasterMonitor<'a> {
         let mut connections = Connections::new(self.recovery, connection);
         let report = tokio::select! {
             biased;
-            report = self.take_part(master, &epoch, &mut connections) => Some(report?),
+            report = self.take_part(master, &epoch, &mut connections) => Some(report),
             () = wait_until(is_outdated) => None,
         };
+        let has_missed_roster = match &report {
+            Some(report) => report.as_ref().is_err_and(StoreError::is_caused_by_move),
+            None => has_roster_moved(),
+        };
+        if has_missed_roster && !was_open && self.open_without_round(master, &epoch).await? {
+            self.report_at = Some(Instant::now());
+            return Ok(());
+        }
+        let report = report.transpose()?;
         match report {
             Some(RosterStatus::Listed) => self.on_refusal(None),
             Some(RosterStatus::Refused(error)) => self.on_refusal(Some(&error)),
@@ -261,11 +272,7 @@ impl<'a> MasterMonitor<'a> {
             self.defer_to_slot_rounds();
             return EpochRound::new(context, master, epoch, PriorKnowledge::None).join_roster(connections).await;
         }
-        let prior_knowledge = match self.gate.left_count() > 0 || self.recovery.state.was_master_replaced() {
-            true => PriorKnowledge::EarlierEpoch,
-            false if self.was_added_later && master.keys.first_slot().is_some() => PriorKnowledge::OtherMasters,
-            false => PriorKnowledge::None,
-        };
+        let prior_knowledge = self.prior_knowledge(master);
         // Until the watch link is back, no other node would wait for this one in a further failover.
         self.recovery.node.membership.reconnect_requested.notify_waiters();
         let Recovered { min_trusted_fence, refusal } =
@@ -275,6 +282,23 @@ impl<'a> MasterMonitor<'a> {
             self.recovery.node.store.leases().request_lease_count();
         }
         Ok(refusal.map_or(RosterStatus::Listed, RosterStatus::Refused))
+    }
+
+    /// Returns whether `epoch` could be opened. This node then joins the roster as an open one does.
+    async fn open_without_round(&self, master: &LockMaster, epoch: &Epoch) -> Result<bool, StoreError> {
+        let connection = MasterConnection::open(master, self.recovery.node.store.leases().clone()).await?;
+        let round = EpochRound::new((self.recovery, self.router), master, epoch, self.prior_knowledge(master));
+        let is_recovered = round.recover_without_round(&mut Connections::new(self.recovery, connection)).await?;
+        is_recovered.then(|| self.gate.open(epoch, None));
+        Ok(is_recovered)
+    }
+
+    fn prior_knowledge(&self, master: &LockMaster) -> PriorKnowledge {
+        match self.gate.left_count() > 0 || self.recovery.state.was_master_replaced() {
+            true => PriorKnowledge::EarlierEpoch,
+            false if self.was_added_later && master.keys.first_slot().is_some() => PriorKnowledge::OtherMasters,
+            false => PriorKnowledge::None,
+        }
     }
 
     /// The epoch is open without a new round, so the slots that wait for one need a round of their own.

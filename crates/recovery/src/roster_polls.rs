@@ -28,7 +28,7 @@ fn poll_interval_ms(recovery: &RecoveryContext) -> u64 {
     (recovery.node.settings.failover.grace_ms / POLLS_PER_GRACE).clamp(POLL_INTERVAL_MIN_MS, POLL_INTERVAL_MAX_MS)
 }
 
-fn lacks_channels(recovery: &RecoveryContext) -> bool {
+pub fn lacks_channels(recovery: &RecoveryContext) -> bool {
     recovery.node.store.capabilities().lacks(Capability::PubSub)
 }
 

@@ -279,6 +279,11 @@ impl<'a> SlotRounds<'a> {
         Ok(())
     }
 
+    /// Whether the entered round does more than check.
+    fn restores_all(&self) -> bool {
+        self.entered.as_ref().is_some_and(|(scope, _)| scope.restores_all)
+    }
+
     fn importer_of(&self, slot: u16) -> Option<ImportingMaster> {
         let (address, identity) = self.cluster.slots.read(|table| {
             let importer = table.importer(slot)?;
@@ -346,16 +351,17 @@ impl RoundDriver for SlotRounds<'_> {
 
     /// A crashed node stays in the rosters, where every later node finds it. Each of them would make a healthy move wait for it again.
     fn is_expected(&self, node: &str) -> bool {
-        self.entered.as_ref().is_some_and(|(scope, _)| scope.restores_all)
-            || !self.recovery.node.membership.roster().is_only_listed(node)
+        self.restores_all() || !self.recovery.node.membership.roster().is_only_listed(node)
     }
 
     /// A resharding has thousands of rounds, and waits for a dead node only in the first. A node that sends heartbeats is not dead.
+    /// One that stops during a round has nothing left to check.
     fn is_presumed_dead(&self, node: &str) -> bool {
         let RecoveryContext { state, peers, .. } = self.recovery;
         let Node { membership, clock, .. } = &*self.recovery.node;
         let heard_until = |at: MonotonicTime| at.plus_ms(membership.local_node().heartbeat_interval_ms * 3 / 2);
-        state.missed_nodes().silent_at(node).is_some()
-            && peers.last_heard(node).is_none_or(|at| heard_until(at) < clock.now())
+        let is_still_silent = state.missed_nodes().silent_at(node).is_some()
+            && peers.last_heard(node).is_none_or(|at| heard_until(at) < clock.now());
+        is_still_silent || (!self.restores_all() && membership.roster().has_stopped(node))
     }
 }

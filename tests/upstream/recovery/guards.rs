@@ -5,9 +5,9 @@ use lockgate_testkit::client::{Client, key};
 use lockgate_testkit::clusters::MoveKind;
 use lockgate_testkit::deployment::Deployment;
 use lockgate_testkit::upstream::{FAILOVER_TIMEOUT, Failure, Upstream, UpstreamKind};
-use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually, poll_until, tools};
+use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, eventually, poll_until, tools};
 use lockgate_upstream::cluster::slot::Slot;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// A guard of this length does not end during a test.
@@ -293,6 +293,36 @@ fn a_resharding_leaves_no_roster_behind() {
 }
 
 /// A resharding begins with a master's lowest slots, which have its roster. The locks are in other slots.
+/// Moves the first master's lowest slots to the second, and returns when the first of them has arrived.
+fn begin_resharding(cluster: &Cluster, slot_count: usize) -> Child {
+    let resharding = Command::new("redis-cli")
+        .args(["--cluster", "reshard", &cluster.servers[0].addr().to_string(), "--cluster-yes"])
+        .args(["--cluster-from", &cluster.id(0), "--cluster-to", &cluster.id(1)])
+        .args(["--cluster-slots", &slot_count.to_string()])
+        .stdout(Stdio::null())
+        .spawn();
+    let mut source = cluster.servers[0].side_wire();
+    eventually("the first slot has moved", || {
+        source.run(&format!("EXISTS {KEY_IN_FIRST_SLOT}")).is_error("MOVED").then_some(())
+    });
+    resharding.unwrap()
+}
+
+#[test]
+fn a_node_that_starts_during_a_resharding_grants_on_its_source() {
+    let mut deployment = Deployment::start(Upstream::start(UpstreamKind::Cluster), 2, "links.hold = '60s'");
+    acquire_for(&deployment, 0, "held", 600_000);
+    // The keys' slot stays where it is, and so does the register's.
+    let mut resharding = begin_resharding(deployment.upstream.cluster(), 3000);
+    deployment.stop_node(0);
+    deployment.restart_node(0);
+    let mut client = deployment.client(0);
+    let replies = ["free", "held"].map(|name| client.run(&format!("LOCK.ACQUIRE {} bob", key(name))));
+    resharding.kill().unwrap();
+    resharding.wait().unwrap();
+    assert!(matches!(replies, [Reply::Int(_), Reply::Nil]), "{replies:?}");
+}
+
 #[test]
 fn the_locks_of_a_node_that_is_killed_during_a_resharding_survive_an_empty_restart() {
     let mut deployment = start(UpstreamKind::Cluster, "");
@@ -305,16 +335,7 @@ fn the_locks_of_a_node_that_is_killed_during_a_resharding_survive_an_empty_resta
     let (mut owner, granted_at) = (deployment.client(0), Instant::now());
     locks.iter().for_each(|(key, ttl)| _ = owner.call(&["LOCK.ACQUIRE", key, "ann", "TTL", ttl]).int());
     acquire_for(&deployment, 0, "held", 600_000);
-    let mut resharding = Command::new("redis-cli")
-        .args(["--cluster", "reshard", &cluster.servers[0].addr().to_string(), "--cluster-yes"])
-        .args(["--cluster-from", &cluster.id(0), "--cluster-to", &cluster.id(1), "--cluster-slots", "200"])
-        .stdout(std::process::Stdio::null())
-        .spawn()
-        .unwrap();
-    let mut source = cluster.servers[0].side_wire();
-    eventually("the first slot has moved", || {
-        source.run(&format!("EXISTS {KEY_IN_FIRST_SLOT}")).is_error("MOVED").then_some(())
-    });
+    let (mut resharding, mut source) = (begin_resharding(cluster, 200), cluster.servers[0].side_wire());
     deployment.nodes[0].kill();
     assert!(resharding.wait().unwrap().success());
     let mut rival = deployment.client(1);

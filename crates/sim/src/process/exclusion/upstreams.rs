@@ -20,6 +20,8 @@ use lockgate_upstream::cluster::slot::Slot;
 
 /// The slots with locks: one has the first shard's roster, one its register, and one neither.
 const SLOTS: [usize; 3] = [first_slot_of(0), 3369, 1000];
+/// Slots without locks that follow the first.
+const LOWEST_SLOTS: Range<usize> = 1..300;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topology {
@@ -134,7 +136,26 @@ impl Run {
         for slot in SLOTS.into_iter().filter(|_| has_running_node || !self.is_strict) {
             ms(rng.u64(..2500)).await;
             self.move_slot(cluster, slot, rng).await;
+            if slot == SLOTS[0] && self.world.seed % 4 == 3 {
+                self.move_lowest_slots(cluster, rng).await;
+            }
         }
+    }
+
+    /// As `redis-cli --cluster reshard` does it: each move takes the roster's slot, and is over sooner than a round.
+    async fn move_lowest_slots(&self, cluster: &Cluster, rng: &mut Rng) {
+        let from = cluster.shard_of(LOWEST_SLOTS.start);
+        let to = (from + rng.usize(1..SHARDS.end)) % SHARDS.end;
+        self.trace(|| format!("---- the slots {LOWEST_SLOTS:?} move from shard {from} to {to}"));
+        for slot in LOWEST_SLOTS {
+            migrate_keys(cluster, slot, to, rng).await;
+            ms(rng.u64(1..16)).await;
+            migrate_keys(cluster, slot, to, rng).await;
+            cluster.claim(to, slot);
+            cluster.give_up(cluster.master(from), slot);
+        }
+        self.trace(|| "---- they have moved".into());
+        await_gossip(cluster).await;
     }
 
     /// One address never leads to two masters, so a partition is a crash here.
