@@ -88,7 +88,7 @@ impl UnprotectedLocks {
         }
         if self.of_lost_nodes > 0 {
             let message = format!(
-                "up to {} unprotected against a failover, because no node has taken them over from one that ended; \
+                "up to {} unprotected against a failover, because no node has yet taken over from one that ended; \
                  that takes some seconds, and a lock without a stored name is protected again from its next extension",
                 count_of_locks(self.of_lost_nodes)
             );

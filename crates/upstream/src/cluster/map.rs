@@ -189,9 +189,9 @@ impl SlotMap {
         self.masters.get(index).into_iter().flat_map(|master| master.slots.iter()).filter_map(Slot::from_number)
     }
 
-    pub(super) fn has_same_owners(&self, other: &SlotMap) -> bool {
+    pub(super) fn has_same_masters(&self, other: &SlotMap) -> bool {
         let [own, others] = [self, other].map(|map| map.masters.iter().map(|master| &master.address));
-        self.master_by_slot == other.master_by_slot && own.eq(others)
+        own.eq(others)
     }
 
     pub(super) fn has_master(&self, address: &Address) -> bool {

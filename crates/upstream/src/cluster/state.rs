@@ -94,7 +94,8 @@ impl ClusterState {
         drop(histories);
         self.map.send_if_modified(|known| {
             let has_changed = *known != map;
-            if !known.has_same_owners(&map) {
+            // A resharding changes the owners thousands of times.
+            if !known.has_same_masters(&map) {
                 tracing::info!(masters = ?map, "cluster masters and their slot counts");
             }
             if has_changed {
