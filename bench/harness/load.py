@@ -67,9 +67,9 @@ def pipeline(port: int, requests: Iterable[bytes], reply: bytes) -> None:
                 connection.expect(reply)
 
 
-def hold_locks(node: Process, numbers: range) -> None:
+def hold_locks(node: Process, numbers: range, lease_ms: int = LEASE_MS) -> None:
     """Their keys have 16 bytes."""
-    pipeline(node.port, (request("LOCK.ACQUIRE", b"held:%011d" % number, OWNER, "TTL", LEASE_MS) for number in numbers), b":")
+    pipeline(node.port, (request("LOCK.ACQUIRE", b"held:%011d" % number, OWNER, "TTL", lease_ms) for number in numbers), b":")
 
 
 class Driver:

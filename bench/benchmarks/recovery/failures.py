@@ -1,5 +1,6 @@
 """The time from a failure of the master to the next grant."""
 
+import functools
 import re
 import time
 from contextlib import ExitStack
@@ -14,6 +15,8 @@ from servers.topologies import OneServer, WithSentinel
 from servers.wait import Failure, eventually
 from servers.wire import Connection
 
+from .long_leases import LONG_MS, SHORT_MS
+
 # Frequent reconnection keeps the random backoff out of the times.
 RECONNECT_QUICKLY = 'links.retry_base = "10ms"\nlinks.retry_max = "20ms"\n'
 # Locks are read once when they are a second old. The restart comes after that.
@@ -23,11 +26,11 @@ FAILOVER_GOAL_S = 5
 FAILOVER_TIMEOUT_S = 50
 
 
-def _restart(options: Options, count: int) -> Figures:
+def _restart(options: Options, count: int, lease_ms: int) -> Figures:
     with ExitStack() as cleanup:
         upstream = OneServer(cleanup)
         holder, peer = start_nodes(cleanup, options.binary, upstream, config=RECONNECT_QUICKLY)
-        hold_locks(holder, range(count))
+        hold_locks(holder, range(count), lease_ms)
         time.sleep(SETTLE_S)
         upstream.restart_empty()
         restarted_at = time.monotonic()
@@ -39,9 +42,11 @@ def _restart(options: Options, count: int) -> Figures:
 
 
 def measure_restart(options: Options) -> str:
-    rounds = Rounds(options.rounds, options.size([10_000, 1_000_000], [100]), lambda count: _restart(options, count))
-    rows = [(f"{count:,}", f"{rounds.median(count, 'granted_s'):.3f}") for count in rounds.subjects]
-    return table(("held locks", "seconds to the first grant"), rows, "After an empty restart")
+    rows = []
+    for count in options.size([10_000, 1_000_000], [100]):
+        rounds = Rounds(options.rounds, [SHORT_MS, LONG_MS], functools.partial(_restart, options, count))
+        rows.append((f"{count:,}", *(f"{rounds.median(lease_ms, 'granted_s'):.2f}" for lease_ms in rounds.subjects)))
+    return table(("held locks", "leases of 1 minute", "leases of 10 minutes"), rows, "Seconds to the first grant after an empty restart")
 
 
 def _fail_over(options: Options) -> Figures:
