@@ -236,7 +236,12 @@ fn a_command_does_not_overtake_one_that_is_about_to_be_redirected() {
     ann.ask_line(&format!("INCR {key}"));
     let mut target = cluster.servers[1].side_wire();
     assert_eq!(target.run(&format!("CLUSTER SETSLOT {} NODE {}", migration.slot, cluster.id(1))), OK());
-    eventually("Lockgate has the new map", || lockgate.output().contains(": 8193").then_some(()));
+    // By the old map, a command for that slot goes to the frozen server.
+    eventually("Lockgate has the new map", || {
+        let mut other = lockgate.wire();
+        other.ask_line(&format!("EXISTS {{{key}}}other"));
+        other.try_frame(std::time::Duration::from_millis(200)).ok()
+    });
     ann.ask_line(&format!("INCR {key}"));
     assert_eq!(lockgate.wire().run(&format!("EXISTS {{{key}}}other")), Reply::Int(0));
     cluster.servers[0].thaw();

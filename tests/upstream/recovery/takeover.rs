@@ -72,13 +72,14 @@ fn acquire_many(node: &Lockgate, count: usize) {
 fn assert_idle_survivor_restores_locks(topology: UpstreamKind, failure: Failure) {
     let mut deployment = start(topology, 2);
     let mut client = deployment.client(0);
-    client.acquire("released", "ann");
+    // The survivor has only its name. Of a native lock, it would have a copy.
+    client.set_nx("released", TOKEN, LONG_MS);
     deployment.upstream.stop_replication();
     let fence = client.acquire("native", "ann");
     client.set_nx("library", TOKEN, LONG_MS);
     assert!(client.run(&format!("LOCK.ACQUIRE {} ann SHARED TTL {LONG_MS}", key("shared"))).int() > 0);
     await_names(&deployment, 0, 4);
-    client.release("released", "ann");
+    client.release_by_script("released", TOKEN);
     master(&deployment).run(&format!("SET {} data", key("released")));
     deployment.nodes[0].kill();
     await_list_deleted(&deployment, 0);

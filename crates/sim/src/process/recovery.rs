@@ -466,6 +466,8 @@ fn a_node_trusts_no_fence_that_it_has_only_read_after_a_failover() {
             run(&mut second, request).await;
             sleep_ms(pause_ms).await;
             let stale = world.net.with_server(|server| server.snapshot());
+            // The first node must not see the next hold, which it would restore.
+            world.processes.borrow()[0].iter().for_each(|process| process.pause(100));
             run(&mut second, "LOCK.RELEASE private:k ann").await;
             let Reply::Integer(later) = run(&mut second, "LOCK.ACQUIRE private:k bob").await else {
                 panic!("it is free")
