@@ -159,11 +159,12 @@ fn a_node_that_dies_about_to_answer_has_granted_and_the_owner_learns_of_it_elsew
 
 #[test]
 fn a_lost_confirmation_whose_node_lives_is_found_again() {
-    let server = RedisServer::start();
-    let interceptor = Interceptor::start(server.addr(), b"\r\nconfirm\r\n");
-    let fixture = MultiNodeFixture::start_with_last_via(server, 2, &interceptor.relay.url());
-    warm_up(&fixture);
     for hold in [Intercept::DropRequest, Intercept::DropReplies] {
+        // Each case has its own nodes, because a node whose links were just closed may find its turn without a claim.
+        let server = RedisServer::start();
+        let interceptor = Interceptor::start(server.addr(), b"\r\nconfirm\r\n");
+        let fixture = MultiNodeFixture::start_with_last_via(server, 2, &interceptor.relay.url());
+        warm_up(&fixture);
         fixture.client(0).acquires(KEY, "ann");
         let mut bob = fixture.enqueue(1, KEY, "bob", "");
         let mut cat = fixture.enqueue(0, KEY, "cat", "");

@@ -117,6 +117,8 @@ fn with_when_away_error_the_client_is_told_and_keeps_its_connection() {
         assert_eq!(wire.read_until_closed(Duration::from_secs(60)).unwrap(), b"", "what follows {first} depends on it");
     }
     fixture.server.restart();
+    // The pause between two attempts to reconnect has outgrown `links.hold`.
+    eventually("Lockgate has reconnected", || (all[0].run("SET k v") == OK()).then_some(()));
     for wire in &mut all {
         assert_eq!(wire.run("SET k v"), OK());
     }

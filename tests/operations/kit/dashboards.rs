@@ -200,6 +200,11 @@ fn every_dashboard_query_and_alert_matches_a_known_load() {
     for command in ["AUTH app wrong", "AUTH app pw", "LOCK.ACQUIRE other ann"] {
         app.run(command);
     }
+    // A wait counts as given up only once its caller has stayed away for a few seconds.
+    eventually("cat's timeout is counted", || {
+        let metrics = Admin::of(&nodes[0]).ask("GET", "/metrics").body;
+        metrics.contains("lockgate_lock_results_total{result=\"timeout\"} 1\n").then_some(())
+    });
     let end_s = prometheus.await_scrapes();
 
     let mut wrong = Vec::new();
