@@ -5,7 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lockgate_core::recovery::SlotSet;
-use lockgate_store::recovery::{delete_roster, read_roster};
+use lockgate_core::recovery::register::register_fields;
+use lockgate_store::StoreError;
+use lockgate_store::recovery::{delete_roster, delete_roster_fields, read_roster};
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::lock_masters::KeyRange;
 use lockgate_upstream::router::Router;
@@ -65,18 +68,30 @@ fn former_homes(before: &KeyRange, after: Option<&KeyRange>) -> SlotSet {
 async fn delete_unused(router: &Rc<Router>, slots: &SlotSet) -> SlotSet {
     let (service, mut remaining) = (router.service_caller(router.default_db()), SlotSet::default());
     for slot in slots.iter().filter_map(Slot::from_number) {
-        let is_home = || {
-            let mut masters = router.lock_masters().into_iter();
-            masters.any(|master| [master.keys.first_slot(), master.keys.steady_slot()].contains(&Some(slot)))
-        };
-        let is_done = match read_roster(&service, Some(slot)).await {
-            Ok(roster) if roster.is_empty() || is_home() => true,
-            Ok(roster) => roster.stored_indexes().is_empty() && delete_roster(&service, slot).await.is_ok(),
-            Err(_) => false,
-        };
-        if !is_done {
+        if !delete_unused_in(router, &service, slot).await.unwrap_or(false) {
             remaining.insert(slot.number());
         }
     }
     remaining
+}
+
+/// Returns `false` if the roster has to be looked at again.
+async fn delete_unused_in(router: &Rc<Router>, service: &LinkCaller, slot: Slot) -> Result<bool, StoreError> {
+    let roster = read_roster(service, Some(slot)).await?;
+    let is_home_of = |home: fn(&KeyRange) -> Option<Slot>| {
+        router.lock_masters().iter().any(|master| home(&master.keys) == Some(slot))
+    };
+    if roster.is_empty() || is_home_of(KeyRange::steady_slot) {
+        return Ok(true);
+    }
+    let has_round = is_home_of(KeyRange::first_slot);
+    if !has_round && roster.stored_indexes().is_empty() {
+        return delete_roster(service, slot).await.map(|()| true);
+    }
+    // If the slot came back to its master, a former register would count again, with nodes that have ended since.
+    let register = register_fields(&roster);
+    if !register.is_empty() {
+        delete_roster_fields(service, slot, &register).await?;
+    }
+    Ok(has_round)
 }

@@ -34,6 +34,13 @@ pub async fn delete_roster(service: &LinkCaller, slot: Slot) -> Result<()> {
     call(service, &[b"DEL", &roster]).await.map(drop)
 }
 
+pub async fn delete_roster_fields(service: &LinkCaller, slot: Slot, fields: &[String]) -> Result<()> {
+    let [roster, _] = companion::roster_keys(Some(slot));
+    let mut command: Vec<&[u8]> = vec![b"HDEL", &roster];
+    command.extend(fields.iter().map(String::as_bytes));
+    call(service, &command).await.map(drop)
+}
+
 /// Reads the roster of a master's rounds for slots.
 pub async fn read_slot_roster(service: &LinkCaller, steady_slot: Slot) -> Result<Roster> {
     let [roster, _] = companion::slot_roster_keys(steady_slot);

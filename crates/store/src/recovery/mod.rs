@@ -14,7 +14,7 @@ mod trailing_reads;
 pub use crate::scripted::runner::Access;
 pub use command_reads::ReadForm;
 pub use connection::{DigestsChange, MasterConnection};
-pub use index_store::{IndexStore, delete_roster, read_roster, read_slot_roster};
+pub use index_store::{IndexStore, delete_roster, delete_roster_fields, read_roster, read_slot_roster};
 pub use numbers::HighestNumbers;
 pub use observe::RecoveryStore;
 pub use read::KeyContent;

@@ -117,6 +117,13 @@ pub fn has_active_grantor(roster: &Roster) -> bool {
         .any(|(_, value)| split_tag(value).and_then(|(_, text)| Grantor::parse(text)).is_some_and(|it| it.bound_ms > 0))
 }
 
+/// The names of the fields that make up the register in `roster`, whatever their tags.
+pub fn register_fields(roster: &Roster) -> Vec<String> {
+    let grantors = roster.fields_by_node(GRANTOR_FIELD_PREFIX).map(|(node, _)| format!("{GRANTOR_FIELD_PREFIX}{node}"));
+    let others = [RECONCILED_FIELD, GUARD_FIELD].into_iter().filter(|field| roster.field(field).is_some());
+    grantors.chain(others.map(str::to_owned)).collect()
+}
+
 /// Whether a node has reconciled this register of a cluster's master in `epoch`.
 pub fn is_reconciled_in(register: Roster, epoch: &str) -> bool {
     !epoch.is_empty() && Register::of(register, epoch, true).is_some_and(|register| register.is_reconciled())

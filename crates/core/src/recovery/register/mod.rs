@@ -17,7 +17,7 @@ mod tests;
 mod unreconciled;
 
 pub use bound::{LeaseStep, SHORT_LEASE_MAX_MS};
-pub use fields::{has_active_grantor, is_reconciled_in};
+pub use fields::{has_active_grantor, is_reconciled_in, register_fields};
 pub use guards::{GuardStatus, MasterClock};
 pub use missing::CompletedRecovery;
 pub use plan::{Departure, GrantorNode, MasterFacts, Plan};

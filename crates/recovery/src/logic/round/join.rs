@@ -8,7 +8,7 @@ impl Participant {
     pub(super) fn join(&mut self, preparation: Preparation, node: &impl LocalNode) -> Effect {
         let Preparation { restores, is_incomplete, excluded, missed_rounds } = preparation;
         let peers = node.lease_keepers();
-        self.has_started_round = self.target.needs_new_round(&self.roster, &self.name, restores);
+        self.has_started_round = self.target.needs_new_round(&self.roster, &self.name, &peers, restores);
         let mut edits = Vec::new();
         // A new round is late if the listed one is complete, so the update must fail if that round has been completed since the read.
         let is_listed = self.roster.round().is_some_and(|round| round.epoch == self.round_name());

@@ -111,11 +111,14 @@ impl RoundTarget {
     }
 
     /// Whether a node that is about to join has to start a round. One that `restores` needs every other node's digests.
-    pub(super) fn needs_new_round(&self, roster: &Roster, me: &str, restores: bool) -> bool {
+    pub(super) fn needs_new_round(&self, roster: &Roster, me: &str, peers: &[String], restores: bool) -> bool {
         match self {
             RoundTarget::NewEpoch(epoch) => {
                 let can_join = roster.phase_of(me) == Some(Phase::Expected) && !roster.may_lack_digests();
-                !epoch.is_listed(roster) || epoch.has_returned(roster) || (restores && !can_join)
+                // A round that is older than a peer cannot show whether that peer is missing.
+                let lacks_peer = roster.is_complete() && peers.iter().any(|peer| roster.phase_of(peer).is_none());
+                let needs_peers = restores || (epoch.has_failed_over && lacks_peer);
+                !epoch.is_listed(roster) || epoch.has_returned(roster) || (needs_peers && !can_join)
             }
             RoundTarget::OpenEpoch(epoch) => !epoch.is_listed(roster),
             // A node that is not listed has granted nothing that the others know of, unless it restores.

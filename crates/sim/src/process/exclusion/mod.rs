@@ -227,6 +227,18 @@ fn a_new_node_grants_nothing_in_a_slot_that_awaits_its_round() {
     }
 }
 
+/// The slot returns to a master that had none, and whose roster shows a round from before a rolling update.
+#[test]
+fn a_round_that_is_older_than_the_nodes_makes_none_of_them_missing() {
+    assert!(with_world(2_008_470_546, false, |world| run(world, Topology::Cluster, false)).grants > 0);
+}
+
+/// The slot of a register leaves its master, a node is killed, and the slot returns.
+#[test]
+fn a_former_register_causes_no_guard_when_its_slot_returns() {
+    assert!(with_world(2_008_480_082, false, |world| run(world, Topology::Cluster, true)).grants > 0);
+}
+
 #[test]
 fn under_strict_no_lock_has_a_second_holder_on_one_server() {
     check(Topology::Single, true, 4);
