@@ -203,10 +203,17 @@ fn subcommands_say_what_to_do_about_a_password_or_an_address() {
 fn in_an_outage_status_names_the_upstream_that_is_to_be_checked() {
     let mut server = RedisServer::start();
     server.wire().run("CONFIG SET requirepass pw");
-    let node = Lockgate::serve(&["--upstream", &format!("redis://:pw@{}", server.addr())], Some("links.hold = '10ms'"));
-    server.kill();
     let address = server.addr().to_string();
-    for login in ["", ":pw@"] {
+    let start = || Lockgate::serve(&["--upstream", &format!("redis://:pw@{address}")], Some("links.hold = '10ms'"));
+    let running = start();
+    eventually("the node has reached Redis", || {
+        let mut client = running.wire();
+        client.ask_line("AUTH pw");
+        client.try_frame(lockgate_testkit::TIMEOUT).ok().filter(|frame| frame.starts_with(b"+OK")).map(drop)
+    });
+    server.kill();
+    let started_in_outage = start();
+    for (node, login) in [&running, &started_in_outage].into_iter().flat_map(|node| [(node, ""), (node, ":pw@")]) {
         eventually("the outage is explained", || {
             let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
             let output =

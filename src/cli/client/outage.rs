@@ -11,6 +11,7 @@ pub const UPSTREAM_DOWN_MESSAGE: &str = "Lockgate answers, but its upstream does
 /// `lockgate check` without arguments would check the embedded server, whatever upstream the node has.
 const OUTAGE_ADVICE: &str = "the node's log and dashboard have the reason, and so has 'lockgate check' with the --config or \
                              --upstream that the node was started with";
+const UNREACHABLE_REPLY: &str = "UNAVAILABLE the upstream cannot be reached";
 /// Timeout for each probe (`QUIT`, then `PING`) that tests whether Lockgate or its upstream is down.
 const OUTAGE_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -34,7 +35,8 @@ impl ServerTarget {
         {
             return format!("{self}: {UPSTREAM_DOWN_MESSAGE}; {OUTAGE_ADVICE}");
         }
-        self.explain_error(error)
+        let explanation = self.explain_error(error);
+        if explanation.contains(UNREACHABLE_REPLY) { format!("{explanation}; {OUTAGE_ADVICE}") } else { explanation }
     }
 }
 
