@@ -109,6 +109,9 @@ fn detected_locks_are_restored_and_data_is_not() {
     detect(&fixture.nodes, "order:2", "order:*");
     assert_eq!(fixture.client(0).run(&set_nx("order:3", "bob")), ok());
     eventually("both are listed", || (listed_keys(&fixture.nodes[0]) == ["order:1", "order:3"]).then_some(()));
+    eventually("the second node has found its holder", || {
+        (fixture.client(1).run("LOCK.STATS").field("active_locks") == Reply::Int(1)).then_some(())
+    });
     restart_and_recover(&mut fixture);
     let values = fixture.server.wire().run("MGET order:1 order:2 order:3 session:1");
     assert_eq!(values.items(), [Reply::bulk(token("ann")), Reply::Nil, Reply::bulk(token("bob")), Reply::Nil]);

@@ -121,7 +121,7 @@ fn calls_of_many_connections_share_a_script_while_the_upstream_is_busy() {
 
 #[test]
 fn in_a_cluster_calls_for_other_slots_go_at_once_and_are_undone_if_an_earlier_one_waits() {
-    let cluster = Cluster::with(ServerKind::Redis70, 2, false, &[]);
+    let cluster = Cluster::with(ServerKind::Redis70, 2, false, &["--cluster-node-timeout", "600000"]);
     let node = cluster.lockgate();
     let (mut client, mut holder) = (node.wire(), node.wire());
     await_digests(&mut client, &cluster);
