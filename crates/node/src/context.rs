@@ -78,7 +78,7 @@ fn new_store(
     if settings.is_upstream_embedded {
         store.fences().disable_jumps();
     }
-    store.set_restart_guard_ms(settings.restart_quarantine_ms());
+    store.set_restart_guard_ms(settings.restart_guard_ms());
     store
 }
 

@@ -29,7 +29,7 @@ impl QuorumMasterState {
 
     /// How much longer this master is excluded from the majority because it has restarted, in ms. If the restart is not recorded yet,
     /// returns `guard_ms`, the longest exclusion.
-    fn restart_quarantine_left_ms(&self, guard_ms: u64) -> u64 {
+    fn restart_guard_left_ms(&self, guard_ms: u64) -> u64 {
         match &self.restart_marker_fields[..] {
             [run_id, until_ms, ..] if *run_id == self.run_id || self.run_id.is_empty() => {
                 until_ms.parse().map_or(guard_ms, |until_ms: u64| until_ms.saturating_sub(self.server_time_ms))
@@ -80,7 +80,7 @@ pub(super) fn check_quorum_majority(masters: &[(String, Option<QuorumMasterState
         |run_id: &String| reachable().any(|facts| facts.restart_marker_fields.iter().skip(3).any(|id| id == run_id));
     let problem = |facts: &Option<QuorumMasterState>| {
         let Some(facts) = facts else { return Some("does not answer".to_owned()) };
-        let seconds = facts.restart_quarantine_left_ms(guard_ms).div_ceil(1000);
+        let seconds = facts.restart_guard_left_ms(guard_ms).div_ceil(1000);
         match &facts.write_error {
             Some(error) => Some(error.clone()),
             None if seconds == 0 || can_initialize || (facts.has_never_voted() && was_initialized(&facts.run_id)) => {

@@ -40,7 +40,7 @@ impl LockService {
         let Node { settings, store, .. } = &*self.node;
         settings.default_ttl_ms.set(limits.default_ttl_ms);
         settings.max_ttl_ms.set(limits.max_ttl_ms);
-        store.set_restart_guard_ms(settings.restart_quarantine_ms());
+        store.set_restart_guard_ms(settings.restart_guard_ms());
         settings.max_wait_ms.set(limits.max_wait_ms);
         settings.owner_bytes_max.set(limits.owner_bytes_max);
         settings.meta_bytes_max.set(limits.meta_bytes_max);
@@ -60,7 +60,7 @@ impl LockService {
         let now = rules.global_mode();
         let may_wait = rules.allows_waiting();
         self.node.settings.lock_keys.replace(rules);
-        self.node.store.set_restart_guard_ms(self.node.settings.restart_quarantine_ms());
+        self.node.store.set_restart_guard_ms(self.node.settings.restart_guard_ms());
         self.libraries.adoption.release_unmatched();
         self.libraries.detection_table.request_sync();
         let waiting = self.locks.tables.wait_queues.total_waiters();

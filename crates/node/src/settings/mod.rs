@@ -328,7 +328,7 @@ impl LockSettings {
     }
 
     /// How long a restarted quorum master may not vote. This is the longest lease that the master may have forgotten.
-    pub fn restart_quarantine_ms(&self) -> u64 {
+    pub fn restart_guard_ms(&self) -> u64 {
         match self.master_mode {
             MasterMode::Quorum { are_persistent: false } => self.longest_lease_ms(),
             MasterMode::Quorum { are_persistent: true } | MasterMode::One => 0,
