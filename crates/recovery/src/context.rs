@@ -11,7 +11,9 @@ use lockgate_node::peers::RPC_TIMEOUT;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::confirmation::MasterConfirmation;
 use lockgate_upstream::router::Router;
+use parking_lot::Mutex;
 
+use crate::former_rosters::FormerRosters;
 use crate::index_requests::IndexRequests;
 use crate::messages::RecoveryPeers;
 use crate::register::registrars::Registrars;
@@ -29,6 +31,7 @@ pub struct RecoveryContext {
     pub master_confirmation: Arc<MasterConfirmation>,
     pub registrars: Registrars,
     pub lease_index: IndexRequests,
+    pub(super) former_rosters: Mutex<FormerRosters>,
 }
 
 impl RecoveryContext {

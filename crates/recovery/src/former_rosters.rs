@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use lockgate_core::recovery::SlotSet;
 use lockgate_core::recovery::register::register_fields;
 use lockgate_store::StoreError;
@@ -22,6 +23,29 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const KEPT_GRACES: u32 = 2;
 /// A roster that lists a lease index is kept for its successor, and looked at this often.
 const ATTEMPTS_MAX: u32 = 20;
+const CONCURRENT_DELETIONS: usize = 64;
+
+/// The slots in which this node has seen rosters being left behind.
+#[derive(Default)]
+pub struct FormerRosters {
+    /// The masters' slots in the last complete map, by ID.
+    masters: BTreeMap<String, KeyRange>,
+    /// When to look at which slots, and the number of that attempt.
+    due: VecDeque<(Instant, SlotSet, u32)>,
+}
+
+impl FormerRosters {
+    fn follow_map(&mut self, router: &Router, due_at: Instant) {
+        let masters =
+            router.lock_masters().into_iter().map(|master| master.keys).filter(KeyRange::is_from_complete_map);
+        let present: BTreeMap<_, _> = masters.filter_map(|keys| Some((keys.node_id()?.to_owned(), keys))).collect();
+        if !present.is_empty() {
+            let earlier = std::mem::replace(&mut self.masters, present).into_iter();
+            let left = earlier.map(|(id, before)| former_homes(&before, self.masters.get(&id)));
+            self.due.extend(left.filter(|slots| !slots.is_empty()).map(|slots| (due_at, slots, 1)));
+        }
+    }
+}
 
 /// Runs until dropped.
 pub async fn delete_former_rosters(recovery: &RecoveryContext, router: &Rc<Router>) {
@@ -30,26 +54,29 @@ pub async fn delete_former_rosters(recovery: &RecoveryContext, router: &Rc<Route
         return std::future::pending().await;
     }
     let kept = Duration::from_millis(recovery.node.settings.failover.grace_ms) * KEPT_GRACES;
-    let mut known: BTreeMap<String, KeyRange> = BTreeMap::new();
-    let mut due: VecDeque<(Instant, SlotSet, u32)> = VecDeque::new();
+    let former = &recovery.former_rosters;
+    let next_due = || former.lock().due.pop_front_if(|(at, ..)| *at <= Instant::now());
     loop {
-        let masters =
-            router.lock_masters().into_iter().map(|master| master.keys).filter(KeyRange::is_from_complete_map);
-        let present: BTreeMap<_, _> = masters.filter_map(|keys| Some((keys.node_id()?.to_owned(), keys))).collect();
-        if !present.is_empty() {
-            let left = std::mem::replace(&mut known, present).into_iter();
-            let left = left.map(|(id, before)| former_homes(&before, known.get(&id)));
-            due.extend(left.filter(|slots| !slots.is_empty()).map(|slots| (Instant::now() + kept, slots, 1)));
-        }
-        while let Some((_, slots, attempt)) = due.pop_front_if(|(at, ..)| *at <= Instant::now()) {
+        former.lock().follow_map(router, Instant::now() + kept);
+        while let Some((_, slots, attempt)) = next_due() {
             let remaining = delete_unused(router, &slots).await;
-            due.extend(
-                (!remaining.is_empty() && attempt < ATTEMPTS_MAX)
-                    .then(|| (Instant::now() + kept, remaining, attempt + 1)),
-            );
+            if !remaining.is_empty() && attempt < ATTEMPTS_MAX {
+                former.lock().due.push_back((Instant::now() + kept, remaining, attempt + 1));
+            }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// For a node that stops. In a rolling update, no node that has seen the slots move would be left when their rosters are due.
+pub(super) async fn delete_former_rosters_now(recovery: &RecoveryContext, router: &Rc<Router>) {
+    let mut slots = SlotSet::default();
+    {
+        let mut former = recovery.former_rosters.lock();
+        former.follow_map(router, Instant::now());
+        former.due.drain(..).for_each(|(_, due, _)| slots.extend_from(&due));
+    }
+    delete_unused(router, &slots).await;
 }
 
 /// The slots in which a master can have had a roster between two maps. `after` is `None` if it has no slots left, or has been replaced.
@@ -66,13 +93,13 @@ fn former_homes(before: &KeyRange, after: Option<&KeyRange>) -> SlotSet {
 
 /// Returns the slots whose rosters are still needed, or could not be deleted.
 async fn delete_unused(router: &Rc<Router>, slots: &SlotSet) -> SlotSet {
-    let (service, mut remaining) = (router.service_caller(router.default_db()), SlotSet::default());
-    for slot in slots.iter().filter_map(Slot::from_number) {
-        if !delete_unused_in(router, &service, slot).await.unwrap_or(false) {
-            remaining.insert(slot.number());
-        }
-    }
-    remaining
+    let service = &router.service_caller(router.default_db());
+    let try_delete = async |slot: Slot| {
+        let is_done = delete_unused_in(router, service, slot).await.unwrap_or(false);
+        (!is_done).then(|| slot.number())
+    };
+    let attempts = stream::iter(slots.iter().filter_map(Slot::from_number)).map(try_delete);
+    attempts.buffered(CONCURRENT_DELETIONS).filter_map(std::future::ready).collect().await
 }
 
 /// Returns `false` if the roster has to be looked at again.

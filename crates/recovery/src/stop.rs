@@ -17,6 +17,7 @@ use lockgate_upstream::router::Router;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::context::RecoveryContext;
+use crate::former_rosters::delete_former_rosters_now;
 use crate::index_requests::{IndexStatus, IndexWriterStatus};
 use crate::lease_counts::count_leases;
 use crate::logic::IndexState;
@@ -26,6 +27,7 @@ use crate::takeover_requests::{Answer, Request};
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -67,6 +69,7 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
             self.recovery.report_departure(self.router, departure).await;
         }
         self.leave(gate, answer, are_all_stored).await;
+        let _ = timeout(CLEAN_UP_TIMEOUT, delete_former_rosters_now(self.recovery, self.router)).await;
     }
 
     fn can_reach_peers(&self) -> bool {

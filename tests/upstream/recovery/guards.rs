@@ -276,23 +276,39 @@ fn slot_moves_and_the_restarts_after_them_begin_no_guard() {
     assert_grants(&deployment, 0);
 }
 
-#[test]
-fn a_resharding_leaves_no_roster_behind() {
-    let deployment = start(UpstreamKind::Cluster, GRACE);
+/// Moves the first master's roster several times, and runs `meanwhile` before the nodes would delete the former ones.
+fn assert_no_roster_is_left(config: &str, meanwhile: impl FnOnce(&mut Deployment<Upstream>)) {
+    let mut deployment = start(UpstreamKind::Cluster, config);
     acquire_for(&deployment, 0, "held", 600_000);
-    let cluster = deployment.upstream.cluster();
-    let count_rosters = || -> usize {
-        cluster.servers[..3].iter().map(|master| master.wire().run("KEYS lockgate:nodes*").items().len()).sum()
-    };
-    for slot in (0..3).filter_map(Slot::from_number) {
+    for slot in (0..6).filter_map(Slot::from_number) {
         let key = &format!("{{{}}}", slot.hash_tag());
-        cluster.move_slot(key, HEALTHY, MoveKind::KeyByKey);
+        deployment.upstream.cluster().move_slot(key, HEALTHY, MoveKind::KeyByKey);
         (0..2).for_each(|node| _ = deployment.await_grants(node));
     }
+    meanwhile(&mut deployment);
+    let masters = &deployment.upstream.cluster().servers[..3];
+    let count_rosters =
+        || -> usize { masters.iter().map(|master| master.wire().run("KEYS lockgate:nodes*").items().len()).sum() };
     eventually("each master has its roster and its register", || (count_rosters() <= 6).then_some(()));
 }
 
-/// A resharding begins with a master's lowest slots, which have its roster. The locks are in other slots.
+#[test]
+fn a_resharding_leaves_no_roster_behind() {
+    assert_no_roster_is_left(GRACE, |_| {});
+}
+
+#[test]
+fn a_rolling_update_after_a_resharding_leaves_no_roster_behind() {
+    assert_no_roster_is_left("failover.grace = '30s'\n", |deployment| {
+        for node in 0..2 {
+            deployment.stop_node(node);
+            deployment.restart_node(node);
+            deployment.await_discovery();
+            deployment.await_grants(node);
+        }
+    });
+}
+
 /// Moves the first master's lowest slots to the second, and returns when the first of them has arrived.
 fn begin_resharding(cluster: &Cluster, slot_count: usize) -> Child {
     let resharding = Command::new("redis-cli")
