@@ -115,7 +115,7 @@ impl<'a> SlotRounds<'a> {
             let slots = self.cluster.slots.read(|table| table.deferred(self.address));
             tracing::warn!(
                 master = %self.address, %slots,
-                "the locks in these slots wait, because they cannot be recovered after a move; finish or abandon the move"
+                "the locks in these slots wait, because they cannot be recovered after a move yet; if this lasts, finish or abandon the move"
             );
         }
         retry

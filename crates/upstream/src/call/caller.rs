@@ -424,7 +424,7 @@ impl Caller for LinkCaller {
             tokio::select! {
                 biased;
                 () = state.slots.wait_until_open(slot) => Ok(()),
-                () = hold => Err(CallError::Unavailable(format!("slot {} has moved, and its locks cannot be recovered yet", slot.index()))),
+                () = hold => Err(CallError::Unavailable(format!("the locks in slot {} are still being checked after a move of slots", slot.index()))),
             }
         })
     }
