@@ -20,7 +20,7 @@ pub fn assemble(node: &Arc<Node>, locks: &Locks) -> RecoveryContext {
         master_confirmation: node.master_confirmation.clone(),
         registrars: Registrars::new(&node.settings, &peers.own_name()),
         lease_index: IndexRequests::default(),
-        former_rosters: Default::default(),
+        former_homes: Default::default(),
         peers,
         state,
     }

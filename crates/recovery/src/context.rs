@@ -13,7 +13,7 @@ use lockgate_upstream::confirmation::MasterConfirmation;
 use lockgate_upstream::router::Router;
 use parking_lot::Mutex;
 
-use crate::former_rosters::FormerRosters;
+use crate::former_homes::FormerHomes;
 use crate::index_requests::IndexRequests;
 use crate::messages::RecoveryPeers;
 use crate::register::registrars::Registrars;
@@ -31,7 +31,7 @@ pub struct RecoveryContext {
     pub master_confirmation: Arc<MasterConfirmation>,
     pub registrars: Registrars,
     pub lease_index: IndexRequests,
-    pub(super) former_rosters: Mutex<FormerRosters>,
+    pub(super) former_homes: Mutex<FormerHomes>,
 }
 
 impl RecoveryContext {

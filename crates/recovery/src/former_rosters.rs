@@ -1,6 +1,5 @@
 //! Deletes the rosters that a resharding leaves behind. A master's roster is in its lowest slot, which is the first that is moved.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -25,28 +24,6 @@ const KEPT_GRACES: u32 = 2;
 const ATTEMPTS_MAX: u32 = 20;
 const CONCURRENT_DELETIONS: usize = 64;
 
-/// The slots in which this node has seen rosters being left behind.
-#[derive(Default)]
-pub struct FormerRosters {
-    /// The masters' slots in the last complete map, by ID.
-    masters: BTreeMap<String, KeyRange>,
-    /// When to look at which slots, and the number of that attempt.
-    due: VecDeque<(Instant, SlotSet, u32)>,
-}
-
-impl FormerRosters {
-    fn follow_map(&mut self, router: &Router, due_at: Instant) {
-        let masters =
-            router.lock_masters().into_iter().map(|master| master.keys).filter(KeyRange::is_from_complete_map);
-        let present: BTreeMap<_, _> = masters.filter_map(|keys| Some((keys.node_id()?.to_owned(), keys))).collect();
-        if !present.is_empty() {
-            let earlier = std::mem::replace(&mut self.masters, present).into_iter();
-            let left = earlier.map(|(id, before)| former_homes(&before, self.masters.get(&id)));
-            self.due.extend(left.filter(|slots| !slots.is_empty()).map(|slots| (due_at, slots, 1)));
-        }
-    }
-}
-
 /// Runs until dropped.
 pub async fn delete_former_rosters(recovery: &RecoveryContext, router: &Rc<Router>) {
     wait_until_in_use(&recovery.node.store).await;
@@ -54,10 +31,10 @@ pub async fn delete_former_rosters(recovery: &RecoveryContext, router: &Rc<Route
         return std::future::pending().await;
     }
     let kept = Duration::from_millis(recovery.node.settings.failover.grace_ms) * KEPT_GRACES;
-    let former = &recovery.former_rosters;
+    let former = &recovery.former_homes;
     let next_due = || former.lock().due.pop_front_if(|(at, ..)| *at <= Instant::now());
     loop {
-        former.lock().follow_map(router, Instant::now() + kept);
+        former.lock().follow_map(masters_of(router), Instant::now() + kept);
         while let Some((_, slots, attempt)) = next_due() {
             let remaining = delete_unused(router, &slots).await;
             if !remaining.is_empty() && attempt < ATTEMPTS_MAX {
@@ -72,23 +49,15 @@ pub async fn delete_former_rosters(recovery: &RecoveryContext, router: &Rc<Route
 pub(super) async fn delete_former_rosters_now(recovery: &RecoveryContext, router: &Rc<Router>) {
     let mut slots = SlotSet::default();
     {
-        let mut former = recovery.former_rosters.lock();
-        former.follow_map(router, Instant::now());
+        let mut former = recovery.former_homes.lock();
+        former.follow_map(masters_of(router), Instant::now());
         former.due.drain(..).for_each(|(_, due, _)| slots.extend_from(&due));
     }
     delete_unused(router, &slots).await;
 }
 
-/// The slots in which a master can have had a roster between two maps. `after` is `None` if it has no slots left, or has been replaced.
-fn former_homes(before: &KeyRange, after: Option<&KeyRange>) -> SlotSet {
-    let Some(after) = after else { return before.slots() };
-    let mut slots = SlotSet::default();
-    if let Some((one, other)) = before.first_slot().zip(after.first_slot()).filter(|(one, other)| one != other) {
-        let range = one.min(other).number()..=one.max(other).number();
-        slots.extend(before.slots().iter().chain(after.slots().iter()).filter(|slot| range.contains(slot)));
-    }
-    slots.extend(before.steady_slot().filter(|slot| Some(*slot) != after.steady_slot()).map(Slot::number));
-    slots
+fn masters_of(router: &Router) -> impl Iterator<Item = KeyRange> {
+    router.lock_masters().into_iter().map(|master| master.keys)
 }
 
 /// Returns the slots whose rosters are still needed, or could not be deleted.
@@ -105,9 +74,7 @@ async fn delete_unused(router: &Rc<Router>, slots: &SlotSet) -> SlotSet {
 /// Returns `false` if the roster has to be looked at again.
 async fn delete_unused_in(router: &Rc<Router>, service: &LinkCaller, slot: Slot) -> Result<bool, StoreError> {
     let roster = read_roster(service, Some(slot)).await?;
-    let is_home_of = |home: fn(&KeyRange) -> Option<Slot>| {
-        router.lock_masters().iter().any(|master| home(&master.keys) == Some(slot))
-    };
+    let is_home_of = |home: fn(&KeyRange) -> Option<Slot>| masters_of(router).any(|keys| home(&keys) == Some(slot));
     if roster.is_empty() || is_home_of(KeyRange::steady_slot) {
         return Ok(true);
     }

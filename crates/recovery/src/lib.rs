@@ -14,6 +14,7 @@ mod context;
 mod copies;
 mod departed_nodes;
 mod epoch_round;
+mod former_homes;
 mod former_rosters;
 mod index_requests;
 mod index_writer;
