@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockgate_core::domain::MonotonicTime;
 use lockgate_core::recovery::{Roster, Unprotected};
 use lockgate_locks::holds::KeepaliveRegistry;
 use lockgate_node::Node;
@@ -48,6 +49,14 @@ impl RecoveryContext {
             return node != own_name;
         }
         peers.is_gone(node, GONE_AFTER_MS + self.node.settings.failover.grace_ms, self.node.clock.now())
+    }
+
+    /// Whether the last round that has waited for `node` did so in vain, and that node sends no heartbeats.
+    pub(super) fn is_still_silent(&self, node: &str) -> bool {
+        let Node { membership, clock, .. } = &*self.node;
+        let heard_until = |at: MonotonicTime| at.plus_ms(membership.local_node().heartbeat_interval_ms * 3 / 2);
+        self.state.missed_nodes().silent_at(node).is_some()
+            && self.peers.last_heard(node).is_none_or(|at| heard_until(at) < clock.now())
     }
 
     /// Whether the ledgers have dropped, for lack of memory, something that this node has acknowledged.

@@ -441,6 +441,11 @@ impl RoundDriver for EpochRound<'_> {
         // Those nodes may be looking for the roster in another slot, by a newer map.
         self.router.cluster_state().inspect(|cluster| cluster.request_refresh());
     }
+
+    /// A crashed node stays in the rosters of all masters, and in those that move with a slot. Only a failover is a reason to wait again.
+    fn is_presumed_dead(&self, node: &str) -> bool {
+        !self.has_failed_over() && self.recovery.is_still_silent(node)
+    }
 }
 
 /// The counters on the master that serve `counters`, sorted.

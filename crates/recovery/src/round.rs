@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{Digest, DigestSet, ExcludedSlots, Roster, RoundTrip, Trust, WritePhase, encode_digests};
+use lockgate_core::recovery::{
+    Digest, DigestSet, ExcludedSlots, MissedRound, Roster, RoundTrip, SlotSet, Trust, WritePhase, encode_digests,
+};
 use lockgate_store::StoreError;
 use lockgate_store::recovery::DigestsChange;
 
@@ -37,8 +39,11 @@ pub trait RoundDriver {
     }
 
     /// Whether to stop waiting for `node`, although it is not known to have ended.
-    fn is_presumed_dead(&self, _node: &str) -> bool {
-        false
+    fn is_presumed_dead(&self, node: &str) -> bool;
+
+    /// The slots for which a node is late if it has missed the completed round.
+    fn restored_slots(&self, _roster: &Roster) -> SlotSet {
+        SlotSet::default()
     }
 }
 
@@ -72,8 +77,8 @@ impl<K: RoundDriver> LocalNode for Node<'_, K> {
         self.recovery.is_node_gone(node) || self.kind.is_presumed_dead(node)
     }
 
-    fn has_stopped(&self, node: &str) -> bool {
-        self.recovery.node.membership.roster().has_stopped(node)
+    fn stopped_nodes(&self) -> Vec<String> {
+        self.recovery.node.membership.roster().stopped_nodes().map(str::to_owned).collect()
     }
 }
 
@@ -142,7 +147,10 @@ impl RoundRunner<'_, '_> {
                     let _ = self.connections.for_roster().update_roster(&[edit], DigestsChange::DeleteAll).await;
                     Event::Done
                 }
-                Effect::Finish(outcome) => return Ok(outcome),
+                Effect::Finish(outcome) => {
+                    matches!(outcome, Outcome::Complete(_)).then(|| self.record_silent_nodes(kind));
+                    return Ok(outcome);
+                }
             };
         }
     }
@@ -174,6 +182,25 @@ impl RoundRunner<'_, '_> {
         }
         self.recovery.remember_members(roster);
         self.recovery.adopt_fences(roster);
+    }
+
+    fn record_silent_nodes(&self, kind: &impl RoundDriver) {
+        let (RecoveryContext { node, state, .. }, roster) = (self.recovery, self.participant.roster());
+        if roster.round().as_ref() != Some(self.participant.round()) {
+            return;
+        }
+        let restored_slots = kind.restored_slots(roster);
+        let missed = MissedRound {
+            first_fence: self.participant.round().first_fence,
+            at_s: node.store.fences().upstream_now_us() / 1_000_000,
+        };
+        roster.members().for_each(|member| state.missed_nodes().record_presence(member, &restored_slots));
+        for silent in roster.silent_nodes() {
+            state.missed_nodes().record_silence(silent, &restored_slots, missed, node.clock.now());
+            if !restored_slots.is_empty() && !self.recovery.is_node_gone(silent) {
+                state.expect_late_node();
+            }
+        }
     }
 
     /// Digests can survive until a later master or round, so they begin with the epoch and the number of their own round.

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockgate_config::url::Address;
-use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{CounterId, Cutoffs, ExcludedSlots, MissedRound, Roster, SlotScope, Trust};
-use lockgate_node::Node;
+use lockgate_core::recovery::{CounterId, Cutoffs, ExcludedSlots, Roster, SlotScope, SlotSet, Trust};
 use lockgate_store::StoreError;
 use lockgate_store::recovery::MasterConnection;
 use lockgate_upstream::cluster::slot::Slot;
@@ -195,10 +193,7 @@ impl<'a> SlotRounds<'a> {
             Err(error) => Err(error),
         };
         let excluded = match (outcome, wanted) {
-            (Ok(Outcome::Complete(excluded)), _) => {
-                self.record_silent_nodes(&runner.participant);
-                excluded
-            }
+            (Ok(Outcome::Complete(excluded)), _) => excluded,
             (Ok(_), _) => return Ok(connections),
             // A master that is full has to be able to give slots away, but must not open one that lacks locks.
             (Err(error), Some(scope))
@@ -231,29 +226,6 @@ impl<'a> SlotRounds<'a> {
         if scope.restores_all && !slots.is_empty() {
             let RecoveryTotals { restored, removed, conflicts, .. } = totals;
             tracing::info!(slots = slots.len(), restored, removed, conflicts, "recovered the locks in moving slots");
-        }
-    }
-
-    fn record_silent_nodes(&self, participant: &Participant) {
-        let Node { clock, store, .. } = &*self.recovery.node;
-        let state = &self.recovery.state;
-        let roster = participant.roster();
-        let Some((scope, _)) = self.entered.as_ref().filter(|_| roster.round().as_ref() == Some(participant.round()))
-        else {
-            return;
-        };
-        let excluded = roster.excluded_slots();
-        let restored_slots = scope.slots.filter(|slot| scope.restores_all && !excluded.contains(slot));
-        let missed = MissedRound {
-            first_fence: participant.round().first_fence,
-            at_s: store.fences().upstream_now_us() / 1_000_000,
-        };
-        roster.members().for_each(|node| state.missed_nodes().record_presence(node, &restored_slots));
-        for node in roster.silent_nodes() {
-            state.missed_nodes().record_silence(node, &restored_slots, missed, clock.now());
-            if !restored_slots.is_empty() && !self.recovery.is_node_gone(node) {
-                state.expect_late_node();
-            }
         }
     }
 
@@ -354,14 +326,16 @@ impl RoundDriver for SlotRounds<'_> {
         self.restores_all() || !self.recovery.node.membership.roster().is_only_listed(node)
     }
 
-    /// A resharding has thousands of rounds, and waits for a dead node only in the first. A node that sends heartbeats is not dead.
-    /// One that stops during a round has nothing left to check.
+    /// A resharding has thousands of rounds, and waits for a dead node only in the first. One that stops during a round has nothing left
+    /// to check.
     fn is_presumed_dead(&self, node: &str) -> bool {
-        let RecoveryContext { state, peers, .. } = self.recovery;
-        let Node { membership, clock, .. } = &*self.recovery.node;
-        let heard_until = |at: MonotonicTime| at.plus_ms(membership.local_node().heartbeat_interval_ms * 3 / 2);
-        let is_still_silent = state.missed_nodes().silent_at(node).is_some()
-            && peers.last_heard(node).is_none_or(|at| heard_until(at) < clock.now());
-        is_still_silent || (!self.restores_all() && membership.roster().has_stopped(node))
+        self.recovery.is_still_silent(node)
+            || (!self.restores_all() && self.recovery.node.membership.roster().has_stopped(node))
+    }
+
+    fn restored_slots(&self, roster: &Roster) -> SlotSet {
+        let Some((scope, _)) = self.entered.as_ref().filter(|_| self.restores_all()) else { return SlotSet::default() };
+        let excluded = roster.excluded_slots();
+        scope.slots.filter(|slot| !excluded.contains(slot))
     }
 }

@@ -527,9 +527,13 @@ impl PeerRoster {
         !self.crashed_nodes.is_empty() || self.recovery_peers().any(|(_, peer)| peer.status.keeps_leases)
     }
 
-    /// Whether the node with this [`run_name`] has stopped in an orderly way.
+    /// The nodes that have stopped in an orderly way, as [`run_name`]s.
+    pub fn stopped_nodes(&self) -> impl Iterator<Item = &str> {
+        self.stopped_nodes.iter().map(|(name, _)| &**name)
+    }
+
     pub fn has_stopped(&self, name: &str) -> bool {
-        self.stopped_nodes.iter().any(|(stopped, _)| stopped == name)
+        self.stopped_nodes().any(|stopped| stopped == name)
     }
 
     /// Whether the node with this [`run_name`] has stopped, and a peer has accepted all its leases.

@@ -1,4 +1,4 @@
-//! The nodes that have missed rounds for slots. The roster of such a round soon expires, so each node remembers them itself. No I/O.
+//! The nodes that have missed rounds. A roster serves one master, and one for slots soon expires, so each node remembers them itself. No I/O.
 
 use std::collections::BTreeMap;
 

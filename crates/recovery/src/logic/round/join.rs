@@ -8,6 +8,7 @@ impl Participant {
     pub(super) fn join(&mut self, preparation: Preparation, node: &impl LocalNode) -> Effect {
         let Preparation { restores, is_incomplete, excluded, missed_rounds } = preparation;
         let peers = node.lease_keepers();
+        self.stopped_nodes = node.stopped_nodes();
         self.has_started_round = self.target.needs_new_round(&self.roster, &self.name, &peers, restores);
         let mut edits = Vec::new();
         // A new round is late if the listed one is complete, so the update must fail if that round has been completed since the read.
@@ -23,7 +24,7 @@ impl Participant {
         if self.has_started_round || !self.roster.is_complete() {
             edits.extend(self.roster.add_peers(&peers));
         }
-        edits.extend(self.remove_departed_nodes(&peers, node));
+        edits.extend(self.remove_departed_nodes(&peers));
         edits.extend(missed_rounds.iter().map(|(late_node, missed)| self.roster.set_missed_round(late_node, *missed)));
         (self.record.round, self.record.is_incomplete) = (round.number, is_incomplete);
         (self.round, self.excluded) = (round, excluded);
@@ -65,10 +66,8 @@ impl Participant {
         (round, edits)
     }
 
-    fn remove_departed_nodes(&self, peers: &[String], node: &impl LocalNode) -> Vec<RosterEdit> {
-        // The master may have lost the write with which a node left.
-        let stopped = self.roster.nodes().map(|(other, _)| other).filter(|other| node.has_stopped(other));
-        let mut edits: Vec<RosterEdit> = stopped.map(|other| self.roster.remove_node(other)).collect();
+    fn remove_departed_nodes(&self, peers: &[String]) -> Vec<RosterEdit> {
+        let mut edits = self.remove_stopped_nodes();
         edits.extend(self.roster.evict_oldest_node());
         // Removing a count that its node still updates would fail the whole update, so only the counts of departed nodes are removed.
         edits.extend(self.roster.remove_lease_counts(|other| {

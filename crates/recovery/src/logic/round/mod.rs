@@ -43,8 +43,8 @@ pub trait LocalNode {
     fn lease_keepers(&self) -> Vec<String>;
     /// Whether waiting for `node` is known to be useless.
     fn is_gone(&self, node: &str) -> bool;
-    /// Whether `node` has stopped in an orderly way.
-    fn has_stopped(&self, node: &str) -> bool;
+    /// The nodes that have stopped in an orderly way.
+    fn stopped_nodes(&self) -> Vec<String>;
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -165,6 +165,8 @@ pub struct Participant {
     has_started_round: bool,
     /// The last round in which this node has asked for new digests. Two late nodes would otherwise keep asking each other.
     digests_requested_in: Option<Round>,
+    /// The nodes that had stopped when this one joined. One that stops later may have left leases that the round lacks.
+    stopped_nodes: Vec<String>,
     timers: SilenceTimers,
     reported_at: MonotonicTime,
     waiting_since: MonotonicTime,
@@ -188,6 +190,7 @@ impl Participant {
             excluded: ExcludedSlots::default(),
             has_started_round: false,
             digests_requested_in: None,
+            stopped_nodes: Vec::new(),
             timers: SilenceTimers::default(),
             reported_at: MonotonicTime::default(),
             waiting_since: MonotonicTime::default(),
@@ -321,7 +324,10 @@ impl Participant {
             return self.report(self.record.phase, None, State::Reporting, node);
         }
         // These edits may fail, if another node has changed their fields.
-        let mut edits = self.mark_silent(node);
+        let mut edits = self.remove_stopped_nodes();
+        if edits.is_empty() {
+            edits = self.mark_silent(node);
+        }
         let waited_ms = node.now().micros_since(self.waiting_since) / 1000;
         let pause_ms = if edits.is_empty() { (waited_ms / POLL_PAUSE_DIVISOR).clamp(1, POLL_PAUSE_MAX_MS) } else { 0 };
         edits.push(self.roster.require_round());
@@ -344,6 +350,12 @@ impl Participant {
 
     fn is_progress_due(&self, now: MonotonicTime) -> bool {
         self.record.phase < Phase::Done && self.reported_at.plus_ms(self.grace_ms / PROGRESS_REPORTS_PER_GRACE) <= now
+    }
+
+    /// The master may have lost the write with which a node left, and a member that has started since then may list that node again.
+    fn remove_stopped_nodes(&self) -> Vec<RosterEdit> {
+        let listed = self.stopped_nodes.iter().filter(|node| self.roster.phase_of(node).is_some());
+        listed.map(|node| self.roster.remove_node(node)).collect()
     }
 
     /// The edits that end the wait for the nodes that are gone, or have shown no progress for `failover.grace`.

@@ -12,6 +12,7 @@ const NAMES: [&str; 3] = ["a:1", "b:1", "c:1"];
 struct TestNode {
     now: MonotonicTime,
     peers: Vec<String>,
+    stopped_nodes: Vec<String>,
 }
 
 impl LocalNode for TestNode {
@@ -31,8 +32,8 @@ impl LocalNode for TestNode {
         false
     }
 
-    fn has_stopped(&self, _node: &str) -> bool {
-        false
+    fn stopped_nodes(&self) -> Vec<String> {
+        self.stopped_nodes.clone()
     }
 }
 
@@ -42,6 +43,8 @@ struct Member {
     next: Effect,
     restores: bool,
     excluded: ExcludedSlots,
+    /// The nodes whose goodbye it has heard.
+    stopped_nodes: Vec<String>,
     /// The last phase whose writes it has made.
     restored_slots: Option<WritePhase>,
 }
@@ -63,6 +66,7 @@ impl World {
             next: Effect::ReadRoster,
             restores,
             excluded: ExcludedSlots::default(),
+            stopped_nodes: Vec::new(),
             restored_slots: None,
         };
         let members: Vec<Member> = subjects.into_iter().zip(NAMES).map(member).collect();
@@ -111,7 +115,9 @@ impl World {
             _ => Event::Done,
         };
         let peers = NAMES[..self.node_count].iter().filter(|name| **name != NAMES[at]).map(|name| name.to_string());
-        let node = TestNode { now: self.now, peers: peers.collect() };
+        let stopped_nodes = self.members[at].stopped_nodes.clone();
+        let peers = peers.filter(|peer| !stopped_nodes.contains(peer)).collect();
+        let node = TestNode { now: self.now, peers, stopped_nodes };
         self.members[at].next = self.members[at].participant.step(event, &node);
     }
 
@@ -213,6 +219,25 @@ fn a_dead_node_is_passed_after_the_grace_period_with_few_reminders() {
     let roster = world.members[0].participant.roster();
     assert!(world.outcome(0).is_some() && roster.silent_nodes().eq(["c:1"]) && roster.min_trusted_fence() == 900);
     assert!((5..=12).contains(&world.announcements), "{}", world.announcements);
+}
+
+#[test]
+fn in_any_order_nobody_waits_for_a_node_whose_goodbye_one_member_has_heard() {
+    let mut world = World { node_count: 3, ..World::new([(new_epoch(), true), (new_epoch(), true)]) };
+    world.members[0].stopped_nodes = vec!["c:1".into()];
+    world.explore(|world| {
+        world.assert_nobody_opens_early();
+        assert!(world.can_finish(), "{world:#?}");
+    });
+}
+
+#[test]
+fn a_node_that_stops_during_a_round_counts_as_missed() {
+    let mut world = World { node_count: 2, ..World::new([(new_epoch(), true)]) };
+    world.run_for(100, 10);
+    world.members[0].stopped_nodes = vec!["b:1".into()];
+    world.run_for(2 * GRACE_MS, 10);
+    assert!(world.members[0].participant.roster().silent_nodes().eq(["b:1"]));
 }
 
 #[test]
