@@ -27,7 +27,7 @@ limits! {
     RecoveryOff: "or if `failover.reclaim` is `false`",
     TooLarge: "A node also cannot restore a library lock that is too large",
     NoExpiry: "that has no expiry and no rule with `reclaim = \"all\"`",
-    NotKnownAsLock: "a lock that Lockgate [does not know to be one](#by-the-kind-of-lock)",
+    NotKnownAsLock: "a lock that Lockgate does not know to be one",
     RemovedWithoutToken: "a value which was [removed without its token](../concepts/failover.md#released-locks) is not deleted again",
     InterruptedDowngrade: "that a failover interrupts can lose its lock",
     NewFence: "An owner that repeats its call after such a recovery, or after any failover without `failover.reclaim`, can get a new fence.",
