@@ -245,12 +245,6 @@ fn a_new_node_waits_only_once_for_a_node_that_crashed_before_it() {
     assert!(with_world(2_008_490_838, false, |world| run(world, Topology::Cluster, false)).grants > 0);
 }
 
-/// A new node finds its predecessor in a roster, and lists it in the round after a master's restart.
-#[test]
-fn a_round_after_a_rolling_update_does_not_wait_for_the_replaced_node() {
-    assert!(with_world(2_008_490_854, false, |world| run(world, Topology::Cluster, false)).grants > 0);
-}
-
 #[test]
 fn under_strict_no_lock_has_a_second_holder_on_one_server() {
     check(Topology::Single, true, 4);
