@@ -23,7 +23,6 @@ use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_resp::protocol::unavailable;
 use lockgate_telemetry::events::{AuditEvent, EventClient};
 use lockgate_telemetry::panic_guard::BoxedTask;
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::router::Router;
 
 /// The readiness probe fails if a request to the upstream takes longer than this.

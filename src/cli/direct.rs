@@ -7,11 +7,13 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::client::{BlockingClient, ServerTarget, error_text};
+use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::Db;
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::{ErrorKind, companion};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::caller::CustomLink;
+use lockgate_upstream::call::{CallError, CallResult};
 use lockgate_upstream::capabilities::{Capabilities, Capability};
 
 /// Timeout for connecting and for each reply.
@@ -139,8 +141,10 @@ impl DirectConnection {
 }
 
 /// Blocks inside `call` and returns a future that is already complete.
-impl Caller for DirectConnection {
-    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
-        ready(self.query(&args(&request).collect::<Vec<_>>()).map_err(|error| CallError::Lost(error.to_string())))
+impl CustomLink for DirectConnection {
+    fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
+        Box::pin(ready(
+            self.query(&args(&request).collect::<Vec<_>>()).map_err(|error| CallError::Lost(error.to_string())),
+        ))
     }
 }

@@ -2,11 +2,11 @@
 //! lost, at an exact step of a call.
 
 use std::cell::Cell;
-use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::LocalBoxFuture;
 use lockgate_acl::Authorizer;
 
 use lockgate_engine::{
@@ -15,7 +15,8 @@ use lockgate_engine::{
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_testkit::reply::frame_len;
 use lockgate_testkit::{RedisServer, TIMEOUT};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::caller::CustomLink;
+use lockgate_upstream::call::{CallError, CallResult};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
@@ -64,8 +65,8 @@ impl Link {
     }
 }
 
-impl Caller for Link {
-    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
+impl CustomLink for Link {
+    fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
         self.calls.set(self.calls.get() + 1);
         let link_state = self.link_state.get();
         let (back, reply) = oneshot::channel();
@@ -73,7 +74,7 @@ impl Caller for Link {
             self.out.send((request, back)).expect("the link's task lives");
         }
         let link = self.clone();
-        async move {
+        Box::pin(async move {
             if link_state == LinkState::Unavailable {
                 return Err(CallError::Unavailable("it is away".into()));
             }
@@ -85,7 +86,7 @@ impl Caller for Link {
                 link.change.notified().await;
             }
             Ok(reply)
-        }
+        })
     }
 }
 
@@ -207,7 +208,6 @@ impl Client {
             Err(error) => return LockReply::Error(error.to_string()),
         };
         let keepalives = self.keepalives.clone();
-        let (client_link, service_link) = (self.node.caller.clone(), self.node.service.clone());
         let (user, judge) = ((*b"default").into(), Authorizer::Upstream);
         let asker = RequestContext {
             may_see_data: true,
@@ -215,8 +215,8 @@ impl Client {
             session_id: self.session,
             client: EventClient::new(self.session, b"default").into(),
             user,
-            client_link,
-            service_link,
+            client_link: self.node.caller.caller(),
+            service_link: self.node.service.caller(),
             keepalives,
             authorizer: judge,
         };

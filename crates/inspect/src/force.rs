@@ -23,9 +23,9 @@ use lockgate_resp::commands::lock_args::ForceCondition;
 use lockgate_store::plain::call;
 use lockgate_store::reply::Reply;
 use lockgate_store::{HolderOutcome, StoreError};
-use lockgate_upstream::call::Caller;
 
 use crate::holders::{CollectionLock, HolderLookup, LockReader};
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// The index of the last waiter for Redisson's fair lock that is woken. Its script drops those that are gone.
 const LAST_WOKEN_WAITER: &[u8] = b"15";
@@ -56,12 +56,7 @@ pub struct Force<'a> {
 
 impl Force<'_> {
     /// `LOCK.FORCE`: ends the holds of all owners, or the one that meets `condition`, and hands the lock to the next waiter.
-    pub async fn run<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: LockKey,
-        condition: Option<ForceCondition>,
-    ) -> CallResult {
+    pub async fn run(&self, ctx: &RequestContext, key: LockKey, condition: Option<ForceCondition>) -> CallResult {
         if self.node.settings.is_fair_key(&key)
             && let Some(reply) = self.force_fair_key(ctx, &key, condition.as_ref()).await?
         {
@@ -91,7 +86,7 @@ impl Force<'_> {
     /// The value of the hold that meets `condition`. The script cannot decide that alone, because a rule may find the owner in the value.
     async fn find_hold(
         &self,
-        caller: &impl Caller,
+        caller: &LinkCaller,
         key: &LockKey,
         condition: &ForceCondition,
     ) -> Result<Option<Arc<[u8]>>, LockError> {
@@ -112,9 +107,9 @@ impl Force<'_> {
     }
 
     /// Frees a hash or sorted set, and refuses data. Returns `None` for a string lock or a free key, which the release script handles.
-    async fn force_fair_key<C: Caller>(
+    async fn force_fair_key(
         &self,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         key: &LockKey,
         condition: Option<&ForceCondition>,
     ) -> Result<Option<LockReply>, LockError> {
@@ -174,7 +169,7 @@ impl Force<'_> {
 
 /// Sends the messages of Redisson's `forceUnlock()`, also to waiters that bypass Lockgate. If that fails, they wake when the lease would
 /// have ended.
-async fn wake_redisson_waiters(fair: &FairKeys, caller: &impl Caller, name: &[u8]) {
+async fn wake_redisson_waiters(fair: &FairKeys, caller: &LinkCaller, name: &[u8]) {
     let queue = call(caller, &[b"LRANGE", &fair_lock_queue(name), b"0", LAST_WOKEN_WAITER]).await;
     let queued = queue.iter().flat_map(|queue| queue.as_array().unwrap_or_default());
     let own_channel =

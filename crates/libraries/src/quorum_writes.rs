@@ -13,7 +13,6 @@ use lockgate_node::hold_id::HoldId;
 use lockgate_resp::commands::lock_writes::LockKeyUse;
 use lockgate_store::quorum::{BroadcastPlan, CommandRoute, KeyChange, MasterCallers, PendingReplication};
 use lockgate_telemetry::events::EventClient;
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 
 /// Keeps a client's own writes to lock keys consistent across the masters.
@@ -26,9 +25,9 @@ pub struct QuorumWrites {
 
 impl QuorumWrites {
     /// Decides on which masters a command on the lock keys `keys` runs.
-    pub async fn route_command<C: Caller>(
+    pub async fn route_command(
         &self,
-        masters: &MasterCallers<C>,
+        masters: &MasterCallers,
         keys: &[LockKey],
         usage: LockKeyUse,
     ) -> Result<CommandRoute, LockError> {
@@ -43,9 +42,9 @@ impl QuorumWrites {
     }
 
     /// Runs a client's write to the lock keys `keys` on every master, and returns the majority's reply.
-    pub async fn write_to_all_masters<C: Caller>(
+    pub async fn write_to_all_masters(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         keys: &[LockKey],
         command: &[u8],
         plan: &BroadcastPlan,
@@ -60,9 +59,9 @@ impl QuorumWrites {
     }
 
     /// Copies the effect of a command from the master that holds the quorum's data to the other masters.
-    pub async fn replicate<C: Caller>(
+    pub async fn replicate(
         &self,
-        masters: &MasterCallers<C>,
+        masters: &MasterCallers,
         pending: PendingReplication,
         changes: Vec<KeyChange>,
     ) -> Result<(), LockError> {
@@ -98,13 +97,13 @@ impl QuorumWrites {
     }
 
     /// Records the values that a client's write has left in `keys` on the masters, for later quorum decisions.
-    pub async fn record_key_history<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
+    pub async fn record_key_history(&self, masters: &MasterCallers, keys: &[LockKey]) {
         self.node.store.quorum_commands().record_key_placement(masters, keys).await;
     }
 
     /// Returns `true` if `key` exists as ordinary data, which a majority vote on `SET NX` would miss. Otherwise the store remembers that
     /// `value` will be on several masters.
-    pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
+    pub async fn prepare_set_nx(&self, masters: &MasterCallers, key: &LockKey, value: &[u8]) -> bool {
         self.node.store.quorum_commands().check_set_nx_conflict(masters, key, value).await
     }
 

@@ -7,10 +7,11 @@ use lockgate_core::domain::Db;
 use lockgate_telemetry::events::EventClient;
 
 use crate::renewal::KeepaliveLocks;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// The client's identity and upstream links for one command. Cheap to create.
 #[derive(Clone)]
-pub struct RequestContext<C> {
+pub struct RequestContext {
     pub db: Db,
     /// The ID that Lockgate gave the client's connection.
     pub session_id: u64,
@@ -19,9 +20,9 @@ pub struct RequestContext<C> {
     /// The client as holds, waiters and events show it. A session shares one among its calls.
     pub client: Arc<EventClient>,
     /// The upstream link that is authenticated as the client, so the upstream's ACL applies.
-    pub client_link: C,
+    pub client_link: LinkCaller,
     /// The upstream link that is authenticated as Lockgate's own user, in the client's database.
-    pub service_link: C,
+    pub service_link: LinkCaller,
     /// The locks renewed for this connection.
     pub keepalives: KeepaliveLocks,
     /// Decides which locks the client may list.
@@ -30,7 +31,7 @@ pub struct RequestContext<C> {
     pub may_see_data: bool,
 }
 
-impl<C> RequestContext<C> {
+impl RequestContext {
     /// The client's identity for events and the audit log.
     pub fn client_identity(&self) -> &EventClient {
         &self.client

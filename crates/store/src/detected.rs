@@ -12,12 +12,12 @@ use lockgate_core::detect::{FamilyChanges, StoredFamily};
 use lockgate_core::domain::FastMap;
 use lockgate_core::fair::{LockScriptShape, ScriptDigest};
 use lockgate_resp::commands::lock_scripts::parse_sha1;
-use lockgate_upstream::call::Caller;
 
 use crate::companion::DETECTED_KEY;
 use crate::error::Result;
 use crate::plain::call;
 use crate::reply::Reply;
+use lockgate_upstream::call::caller::LinkCaller;
 
 const FAMILY_FIELD_PREFIX: &[u8] = b"family:";
 const FORM_FIELD_PREFIX: &[u8] = b"form:";
@@ -34,7 +34,7 @@ pub struct Detected {
 }
 
 /// Fields that cannot be parsed count as absent. `caller` must be in the database of the URL.
-pub async fn read_detected(caller: &impl Caller) -> Result<Detected> {
+pub async fn read_detected(caller: &LinkCaller) -> Result<Detected> {
     let reply = call(caller, &[b"HGETALL", DETECTED_KEY]).await?;
     let (mut fields, mut forms) = (Vec::new(), FastMap::default());
     for pair in reply.as_array()?.chunks(2) {
@@ -50,7 +50,7 @@ pub async fn read_detected(caller: &impl Caller) -> Result<Detected> {
     Ok(Detected { families, tombstones, scripts })
 }
 
-pub async fn write_detected(caller: &impl Caller, families: &FamilyChanges, scripts: &LockScripts) -> Result<()> {
+pub async fn write_detected(caller: &LinkCaller, families: &FamilyChanges, scripts: &LockScripts) -> Result<()> {
     let families_written = families.written.iter().flat_map(|family| {
         let [used_at_field, form_field] = family_fields(family);
         [[used_at_field, family.used_at_s.to_string().into()], [form_field, family.form_text()]]

@@ -114,7 +114,7 @@ impl FenceAllocator {
         is_failover
     }
 
-    /// Like [`Self::observe_master`], for what [`lockgate_upstream::call::Caller::identify_master`] returns. The link is new, so the floor is
+    /// Like [`Self::observe_master`], for what [`lockgate_upstream::call::caller::LinkCaller::identify_master`] returns. The link is new, so the floor is
     /// raised in any case.
     pub(crate) fn observe_identified_master(&self, info: &[u8]) {
         self.observe_master(info_field(info, "run_id"), info);

@@ -1,7 +1,6 @@
 //! Lock storage on the upstream. [`Store`] runs each lock operation either as one Lua script on a master (`scripted`), or by majority vote
 //! on a quorum of masters (`quorum`). The crates above decide which operation to run and when.
 
-mod any_caller;
 mod change_hints;
 pub mod companion;
 mod copy_progress;

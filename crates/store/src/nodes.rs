@@ -7,7 +7,7 @@ use crate::scripted::runner::ScriptRunner;
 use crate::{companion, script};
 use lockgate_core::domain::{CallId, Db, FIELD_SEPARATOR};
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 const SCAN_COUNT: &[u8] = b"500";
 
@@ -33,13 +33,13 @@ pub struct CoordinationStore<'a>(pub(crate) &'a ScriptRunner);
 
 impl CoordinationStore<'_> {
     /// Acquires or renews the leader lease for `node`, or gives it up if `lease_ms` is 0. Returns whether `node` is the leader.
-    pub async fn update_leader_lease(&self, caller: &impl Caller, node: &str, lease_ms: u64) -> Result<bool> {
+    pub async fn update_leader_lease(&self, caller: &LinkCaller, node: &str, lease_ms: u64) -> Result<bool> {
         let args = ScriptArgs::new(&[companion::LEADER_LEASE_KEY], &[node.as_bytes(), lease_ms.to_string().as_bytes()]);
         Ok(self.0.run(&script::LEAD, caller, &args).await?.as_integer()? == 1)
     }
 
     /// Lists the databases that are not empty.
-    pub async fn non_empty_databases(&self, caller: &impl Caller) -> Result<Vec<Db>> {
+    pub async fn non_empty_databases(&self, caller: &LinkCaller) -> Result<Vec<Db>> {
         let raw = send(caller, &[b"INFO", b"keyspace"]).await?;
         let text = decode_reply(&raw)?.as_str().ok_or_else(unexpected_reply)?;
         let names = text.lines().filter_map(|line| line.split(':').next()?.strip_prefix("db")?.parse().ok());
@@ -47,7 +47,7 @@ impl CoordinationStore<'_> {
     }
 
     /// Scans one page of queue keys in the caller's database.
-    pub async fn scan_queue_keys(&self, caller: &impl Caller, cursor: &[u8]) -> Result<QueueScanPage> {
+    pub async fn scan_queue_keys(&self, caller: &LinkCaller, cursor: &[u8]) -> Result<QueueScanPage> {
         let pattern = [companion::QUEUE_KEY_PREFIX, b"*"].concat();
         let raw = send(caller, &[b"SCAN", cursor, b"MATCH", &pattern, b"COUNT", SCAN_COUNT, b"TYPE", b"hash"]).await?;
         let reply = decode_reply(&raw)?;
@@ -58,7 +58,7 @@ impl CoordinationStore<'_> {
         Ok(QueueScanPage { cursor: (cursor != b"0").then(|| cursor.to_vec()), queue_keys })
     }
 
-    pub async fn read_registered_waiters(&self, caller: &impl Caller, queue: &[u8]) -> Result<Vec<Registration>> {
+    pub async fn read_registered_waiters(&self, caller: &LinkCaller, queue: &[u8]) -> Result<Vec<Registration>> {
         let raw = send(caller, &[b"HGETALL", queue]).await?;
         let reply = decode_reply(&raw)?;
         let pairs =
@@ -67,7 +67,7 @@ impl CoordinationStore<'_> {
     }
 
     /// Removes the `stale` waiters from the wait queue `key`, except those whose entry has changed. Returns how many were removed.
-    pub async fn remove_stale_waiters(&self, caller: &impl Caller, key: &[u8], stale: &[Registration]) -> Result<u64> {
+    pub async fn remove_stale_waiters(&self, caller: &LinkCaller, key: &[u8], stale: &[Registration]) -> Result<u64> {
         let mut args = ScriptArgs::new(&[key], &[]);
         for (node, registration) in stale {
             args.push(node).push(registration);

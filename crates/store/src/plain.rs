@@ -6,7 +6,8 @@ use crate::reply::{command_to_resp, send};
 use lockgate_core::domain::SetNxExpiry;
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// A Lua script that returns 0 if the user may not run `SETNX` on `KEYS[1]`, and 1 otherwise.
 const SETNX_ACL_CHECK_SCRIPT: &[u8] =
@@ -24,7 +25,7 @@ pub enum NativeSetNxError {
 }
 
 /// Sends one command. An error reply is returned as `Err`.
-pub async fn call(caller: &impl Caller, command: &[&[u8]]) -> Result<Reply, StoreError> {
+pub async fn call(caller: &LinkCaller, command: &[&[u8]]) -> Result<Reply, StoreError> {
     match Reply::parse(&send(caller, command).await?) {
         Some(Reply::Error(line)) => Err(StoreError::from_error_line(line)),
         reply => reply.ok_or_else(unexpected_reply),
@@ -33,15 +34,15 @@ pub async fn call(caller: &impl Caller, command: &[&[u8]]) -> Result<Reply, Stor
 
 /// Whether the user of `client` may run `SETNX` on `key`, which is a separate permission from `SET`. Returns `true` if this cannot be
 /// checked: on a quorum, on Redis 6.2, and for a user that may not run scripts.
-pub async fn is_setnx_permitted<C: Caller>(client: &C, key: &[u8]) -> bool {
+pub async fn is_setnx_permitted(client: &LinkCaller, key: &[u8]) -> bool {
     client.quorum_callers().is_some()
         || !send(client, &[b"EVAL", SETNX_ACL_CHECK_SCRIPT, b"1", key]).await.is_ok_and(|reply| reply == b":0\r\n")
 }
 
 /// Sends `SET … NX` or `SETNX` as the client's user. Returns whether the key was set.
-pub(crate) async fn send_native_set_nx<C: Caller>(
-    client: &C,
-    service: &C,
+pub(crate) async fn send_native_set_nx(
+    client: &LinkCaller,
+    service: &LinkCaller,
     args: &SetNxArgs<'_>,
 ) -> Result<bool, NativeSetNxError> {
     if client.quorum_callers().is_some() {
@@ -62,7 +63,7 @@ pub(crate) async fn send_native_set_nx<C: Caller>(
 
 /// Sets the lease that a lock rule prescribes after `SETNX`, which has no expiry option. `PEXPIRE … NX` keeps the expiry of a client that
 /// has locked the key meanwhile. Falls back to Lockgate's own user if the client may not run `PEXPIRE`.
-async fn set_expiry_after_setnx<C: Caller>(client: &C, service: &C, key: &[u8], ms: u64) {
+async fn set_expiry_after_setnx(client: &LinkCaller, service: &LinkCaller, key: &[u8], ms: u64) {
     let ms = ms.to_string();
     let argv: [&[u8]; 4] = [b"PEXPIRE", key, ms.as_bytes(), b"NX"];
     // Redis 6.2 has no `PEXPIRE … NX`.

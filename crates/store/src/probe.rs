@@ -6,7 +6,7 @@ use crate::error::{Result, StoreError, unexpected_reply};
 use crate::reply::{Reply, command_to_resp};
 use crate::script::loader::assemble_script;
 use lockgate_core::fair::{KeyKind, KeyProbe};
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// The script is always sent as text, because a probe between a client's commands cannot be repeated in its place.
 pub(crate) static PROBE_SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("probe.lua"));
@@ -24,7 +24,7 @@ impl ProbeRequest {
         ProbeRequest(encode_probe(&PROBE_SCRIPT, name, tokens, members_max))
     }
 
-    pub fn run<C: Caller>(self, caller: &C) -> impl Future<Output = Result<KeyProbe>> + use<'_, C> {
+    pub fn run(self, caller: &LinkCaller) -> impl Future<Output = Result<KeyProbe>> + use<> {
         let reply = caller.call(self.0);
         async move { parse_probe_reply(Reply::parse(&reply.await?).ok_or_else(unexpected_reply)?) }
     }

@@ -4,7 +4,8 @@ use crate::error::{Result, unexpected_reply};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::number::{parse_length_line, split_bulk_string};
 use lockgate_resp::protocol::script_error;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
@@ -43,11 +44,11 @@ impl Reply {
     }
 }
 
+/// A complete reply as the server sent it.
+pub type RawReply = Result<Vec<u8>, CallError>;
+
 /// Sends `command` immediately, and resolves to its raw reply.
-pub(crate) fn send<'a, C: Caller>(
-    caller: &'a C,
-    command: &[&[u8]],
-) -> impl Future<Output = Result<Vec<u8>, CallError>> + use<'a, C> {
+pub(crate) fn send(caller: &LinkCaller, command: &[&[u8]]) -> impl Future<Output = RawReply> + use<> {
     caller.call(command_to_resp(command))
 }
 

@@ -1,14 +1,14 @@
 //! Finds locks on one master with `SCAN`.
 
-use crate::any_caller::TypeErasedCaller;
 use crate::companion;
-use crate::error::{BoxedResult, ErrorKind, Result, StoreError};
+use crate::error::{ErrorKind, Result, StoreError};
 use crate::reply::send;
 use crate::transition::HeldLock;
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use lockgate_core::domain::{Db, FastSet, LockKey};
 use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_resp::protocol::frame::{self, Value};
+use lockgate_upstream::call::caller::LinkCaller;
 
 const DEFAULT_SCAN_COUNT: u64 = 100;
 /// The largest `COUNT`, so that one page does not stall other clients.
@@ -55,7 +55,7 @@ pub trait KeyAccess {
 
 impl ScanRequest<'_> {
     /// Runs one `SCAN`. Returns the next cursor and the keys found, except Lockgate's own `lockgate:` keys.
-    pub(crate) async fn scan_keys(&self, caller: &TypeErasedCaller, cursor: u64) -> Result<(u64, Vec<LockKey>)> {
+    pub(crate) async fn scan_keys(&self, caller: &LinkCaller, cursor: u64) -> Result<(u64, Vec<LockKey>)> {
         let (cursor, count) = (cursor.to_string(), scan_count(self.args).to_string());
         let mut command: Vec<&[u8]> = vec![b"SCAN", cursor.as_bytes()];
         if let Some(pattern) = &self.args.pattern {
@@ -80,13 +80,10 @@ impl ScanRequest<'_> {
     }
 
     /// Reads one page of locks from a single master.
-    pub(crate) fn scan_locks(&self, caller: TypeErasedCaller) -> BoxedResult<'_, LockScanPage> {
-        Box::pin(async move {
-            let (next_cursor, keys) = self.scan_keys(&caller, self.args.cursor).await?;
-            let selected =
-                self.select_readable(keys, |selection| selection.as_string || selection.as_collection).await?;
-            Ok(LockScanPage { next_cursor, ..self.read_keys(&caller, selected).await? })
-        })
+    pub(crate) async fn scan_locks(&self, caller: &LinkCaller) -> Result<LockScanPage> {
+        let (next_cursor, keys) = self.scan_keys(caller, self.args.cursor).await?;
+        let selected = self.select_readable(keys, |selection| selection.as_string || selection.as_collection).await?;
+        Ok(LockScanPage { next_cursor, ..self.read_keys(caller, selected).await? })
     }
 
     /// Those of the scanned `keys` whose selection `is_read`, unless they are denied.
@@ -106,15 +103,11 @@ impl ScanRequest<'_> {
     }
 
     /// Reads those of `keys` that are selected, from a single master.
-    pub(crate) async fn read_selected(&self, caller: &TypeErasedCaller, keys: Vec<LockKey>) -> Result<LockScanPage> {
+    pub(crate) async fn read_selected(&self, caller: &LinkCaller, keys: Vec<LockKey>) -> Result<LockScanPage> {
         self.read_keys(caller, keys.into_iter().map(|key| ((self.select)(&key), key)).collect()).await
     }
 
-    async fn read_keys(
-        &self,
-        caller: &TypeErasedCaller,
-        selected: Vec<(KeySelection, LockKey)>,
-    ) -> Result<LockScanPage> {
+    async fn read_keys(&self, caller: &LinkCaller, selected: Vec<(KeySelection, LockKey)>) -> Result<LockScanPage> {
         let typed: Vec<_> = selected
             .into_iter()
             .filter(|(selection, _)| selection.as_string || selection.as_collection)
@@ -159,7 +152,7 @@ pub fn scan_count(args: &LockListArgs) -> u64 {
 
 async fn read_strings(
     request: &ScanRequest<'_>,
-    caller: &TypeErasedCaller,
+    caller: &LinkCaller,
     keys: Vec<(LockKey, bool)>,
 ) -> Result<Vec<(LockKey, HeldLock)>> {
     let end = (MAX_SCANNED_VALUE_BYTES - 1).to_string();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::error::{Result, StoreError, unexpected_reply};
+use crate::error::{BoxedResult, Result, StoreError, unexpected_reply};
 use crate::reply::send;
 use crate::script::{self, ScriptArgs};
 use crate::scripted::runner::{Access, ScriptRunner};
@@ -13,7 +13,7 @@ use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::{CandidateWaiter, GrantRecipient, RankInput, ValueSpec};
 use lockgate_core::mode::LockMode;
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// Whatever a test that is cut short leaves behind expires after this long.
 const TEST_LEASE_MS: u64 = 5000;
@@ -41,21 +41,23 @@ impl<'a> SelfTest<'a> {
     }
 
     /// Shows in one round trip that `key` could be granted now. It makes no node take part in recoveries, but waits for one.
-    pub async fn try_grant(&self, caller: &impl Caller, key: &LockKey) -> Result<()> {
-        if self.runner.leases.is_in_use() {
-            self.runner.admit(caller, &key.name, Access::ExistingHold).await?;
-        }
-        self.runner.capabilities.wait_for_probes().await;
-        let mut args = ScriptArgs::new(&[&key.name, &self.store.key_layout().queue_key(key)], &[]);
-        args.push_optional(self.runner.clock_estimate_us());
-        self.runner.run(&script::READY, caller, &args).await.map(drop)
+    pub fn try_grant<'b>(&'b self, caller: &'b LinkCaller, key: &'b LockKey) -> BoxedResult<'b, ()> {
+        Box::pin(async move {
+            if self.runner.leases.is_in_use() {
+                self.runner.admit(caller, &key.name, Access::ExistingHold).await?;
+            }
+            self.runner.capabilities.wait_for_probes().await;
+            let mut args = ScriptArgs::new(&[&key.name, &self.store.key_layout().queue_key(key)], &[]);
+            args.push_optional(self.runner.clock_estimate_us());
+            self.runner.run(&script::READY, caller, &args).await.map(drop)
+        })
     }
 
     /// Takes, queues for, renews, extends, hands over and releases `key` with the real scripts, then shares it, and removes what that has
     /// created.
     pub async fn run_lock_cycle(
         &self,
-        caller: &impl Caller,
+        caller: &LinkCaller,
         key: &LockKey,
     ) -> Result<SharedLockFailure, SelfTestFailure> {
         let layout = self.store.key_layout();
@@ -67,7 +69,7 @@ impl<'a> SelfTest<'a> {
         outcome
     }
 
-    async fn run_exclusive_steps(&self, caller: &impl Caller, key: &LockKey) -> Result<(), SelfTestFailure> {
+    async fn run_exclusive_steps(&self, caller: &LinkCaller, key: &LockKey) -> Result<(), SelfTestFailure> {
         let (store, now_us) = (self.store, self.store.fences().upstream_now_us());
         let context = script_context(now_us);
         let [holder, waiter] =
@@ -99,7 +101,7 @@ impl<'a> SelfTest<'a> {
         expect("release a lock", released, |reply| is_applied(reply.outcome))
     }
 
-    async fn run_shared_steps(&self, caller: &impl Caller, key: &LockKey) -> Result<(), SelfTestFailure> {
+    async fn run_shared_steps(&self, caller: &LinkCaller, key: &LockKey) -> Result<(), SelfTestFailure> {
         let (store, now_us) = (self.store, self.store.fences().upstream_now_us());
         let context = script_context(now_us);
         for (call, owner) in [(3, HOLDER), (4, WAITER)] {

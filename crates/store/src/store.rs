@@ -1,15 +1,14 @@
 //! The crate's entry point: runs each lock operation on the [`LockStore`] that fits the caller's upstream.
 
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::{Notify, broadcast};
 
-use crate::any_caller::TypeErasedCaller;
 use crate::change_hints::ChangeHints;
 use crate::companion::KeyLayout;
-use crate::error::{Result, StoreError, unexpected_reply};
+use crate::error::{BoxedResult, Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
 use crate::freezes::{FreezeStore, Freezes};
 use crate::group::{HoldSelection, LockHolds, join_options};
@@ -36,7 +35,7 @@ use lockgate_core::recovery::{Origin, Release};
 use lockgate_core::value::owner_of;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_upstream::call::CallError;
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::capabilities::Capabilities;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
@@ -219,66 +218,74 @@ impl Store {
         groups.into_iter().map(|(_, indices)| indices).collect()
     }
 
-    fn scripted_store<'a, C>(&'a self, caller: &'a C) -> ScriptedStore<'a, C> {
+    fn scripted_store<'a>(&'a self, caller: &'a LinkCaller) -> ScriptedStore<'a> {
         ScriptedStore { encoder: &self.encoder, decoder: &self.decoder, runner: &self.script_runner, caller }
     }
 
     /// Tries to acquire `key`. A free lock goes to whoever ranks first among the caller, this node's other waiters (`others`) and the
     /// waiters that other nodes have registered.
-    pub async fn acquire(
-        &self,
-        caller: &impl Caller,
-        key: &LockKey,
-        attempt: &AcquireAttempt,
-        others: &[CandidateWaiter],
+    pub fn acquire<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
+        attempt: &'a AcquireAttempt,
+        others: &'a [CandidateWaiter],
         context: ScriptContext,
         is_rule_key: bool,
-    ) -> Result<AcquireScriptReply> {
-        let input = GrantInput { key, is_rule_key, offered_waiters: others, context };
-        dispatch!(self, caller, acquire(&input, attempt))
+    ) -> BoxedResult<'a, AcquireScriptReply> {
+        Box::pin(async move {
+            let input = GrantInput { key, is_rule_key, offered_waiters: others, context };
+            dispatch!(self, caller, acquire(&input, attempt))
+        })
     }
 
     /// Checks the lock, confirms a reservation or undoes a grant, as `task` says. If the lock is then free, it goes to whoever ranks first
     /// among this node's waiters (`offers`) and the waiters that other nodes have registered.
-    pub async fn hand_over(
-        &self,
-        caller: &impl Caller,
-        key: &LockKey,
-        task: &HandOverTask,
-        offered_waiters: &[CandidateWaiter],
+    pub fn hand_over<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
+        task: &'a HandOverTask,
+        offered_waiters: &'a [CandidateWaiter],
         context: ScriptContext,
         is_rule_key: bool,
-    ) -> Result<HandOverScriptReply> {
-        let input = GrantInput { key, is_rule_key, offered_waiters, context };
-        dispatch!(self, caller, hand_over(&input, task))
+    ) -> BoxedResult<'a, HandOverScriptReply> {
+        Box::pin(async move {
+            let input = GrantInput { key, is_rule_key, offered_waiters, context };
+            dispatch!(self, caller, hand_over(&input, task))
+        })
     }
 
     /// Releases `key` and hands it over atomically. The hold must match `owner` and `fence` where they are given; without an owner the
     /// release is forced.
     #[expect(clippy::too_many_arguments, reason = "they mirror the script's arguments")]
-    pub async fn release(
-        &self,
-        caller: &impl Caller,
-        key: &LockKey,
-        owner: Option<&[u8]>,
+    pub fn release<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
+        owner: Option<&'a [u8]>,
         fence: Option<Fence>,
-        offered_waiters: &[CandidateWaiter],
+        offered_waiters: &'a [CandidateWaiter],
         context: ScriptContext,
         is_rule_key: bool,
-    ) -> Result<ReleaseScriptReply> {
-        let input = GrantInput { key, is_rule_key, offered_waiters, context };
-        dispatch!(self, caller, release(&input, (owner, fence)))
+    ) -> BoxedResult<'a, ReleaseScriptReply> {
+        Box::pin(async move {
+            let input = GrantInput { key, is_rule_key, offered_waiters, context };
+            dispatch!(self, caller, release(&input, (owner, fence)))
+        })
     }
 
     /// Checks whether the user of `caller` may run the batch script on any key. Returns `None` if the upstream could not answer.
-    pub async fn probe_batch_permission(&self, caller: &impl Caller) -> Option<bool> {
-        match self.script_runner.run(&script::MAY_BATCH, caller, &ScriptArgs::new(&[], &[])).await {
-            Ok(reply) => Some(reply == Reply::Integer(1)),
-            Err(StoreError::Refused(error)) => {
-                (error.kind().is_noperm() || error.line().starts_with("ERR")).then_some(false)
+    pub fn probe_batch_permission<'a>(&'a self, caller: &'a LinkCaller) -> LocalBoxFuture<'a, Option<bool>> {
+        Box::pin(async move {
+            match self.script_runner.run(&script::MAY_BATCH, caller, &ScriptArgs::new(&[], &[])).await {
+                Ok(reply) => Some(reply == Reply::Integer(1)),
+                Err(StoreError::Refused(error)) => {
+                    (error.kind().is_noperm() || error.line().starts_with("ERR")).then_some(false)
+                }
+                Err(_) => None,
             }
-            Err(_) => None,
-        }
+        })
     }
 
     /// Whether a call on `key` may share a script with other calls. The batch script knows neither freezes nor groups.
@@ -289,19 +296,19 @@ impl Store {
 
     /// Runs `calls` in order and returns one reply per call. In a cluster, a batch must have only one call. A quorum runs them one by one.
     /// Fails if the upstream rejects the whole batch or does not reply.
-    pub async fn run_batch(
-        &self,
-        caller: &impl Caller,
-        calls: &[BatchScriptCall<'_>],
+    pub fn run_batch<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        calls: &'a [BatchScriptCall<'a>],
         context: ScriptContext,
-    ) -> Result<BatchReplies> {
-        dispatch!(self, caller, run_batch(calls, context))
+    ) -> BoxedResult<'a, BatchReplies> {
+        Box::pin(async move { dispatch!(self, caller, run_batch(calls, context)) })
     }
 
     /// Like [`Store::run_batch`], for a single call.
     pub async fn run_batch_of_one(
         &self,
-        caller: &impl Caller,
+        caller: &LinkCaller,
         call: BatchScriptCall<'_>,
         context: ScriptContext,
     ) -> Result<ScriptReply> {
@@ -352,34 +359,40 @@ impl Store {
     }
 
     /// Acquires all `keys` or none. The keys must share a slot. Retrying with the same call ID is safe.
-    pub async fn acquire_all(
-        &self,
-        caller: &impl Caller,
-        keys: &[LockKey],
-        request: &AcquireAllAttempt<'_>,
-        is_rule_key: impl Fn(&LockKey) -> bool,
-    ) -> Result<AcquireAllReply> {
-        let input = request.to_input(keys, self.node(), keys.iter().map(is_rule_key).collect());
-        dispatch!(self, caller, acquire_all(&input))
+    pub fn acquire_all<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        keys: &'a [LockKey],
+        request: &'a AcquireAllAttempt<'a>,
+        is_rule_key: &'a dyn Fn(&LockKey) -> bool,
+    ) -> BoxedResult<'a, AcquireAllReply> {
+        Box::pin(async move {
+            let input = request.to_input(keys, self.node(), keys.iter().map(is_rule_key).collect());
+            dispatch!(self, caller, acquire_all(&input))
+        })
     }
 
     /// Locks all free `keys` provisionally, or none of them, and leaves keys that the owner holds unchanged. `acquire_all` later makes the
     /// locks permanent. Only a cluster needs these two phases, for keys in several slots.
-    pub async fn acquire_provisionally(
-        &self,
-        caller: &impl Caller,
-        keys: &[LockKey],
-        request: &AcquireAllAttempt<'_>,
-        is_rule_key: impl Fn(&LockKey) -> bool,
-    ) -> Result<AcquireAllReply> {
-        let input = request.to_input(keys, self.node(), keys.iter().map(is_rule_key).collect());
-        self.scripted_store(caller).acquire_all(&AcquireAllInput { value: input.value.provisional(), ..input }).await
+    pub fn acquire_provisionally<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        keys: &'a [LockKey],
+        request: &'a AcquireAllAttempt<'a>,
+        is_rule_key: &'a dyn Fn(&LockKey) -> bool,
+    ) -> BoxedResult<'a, AcquireAllReply> {
+        Box::pin(async move {
+            let input = request.to_input(keys, self.node(), keys.iter().map(is_rule_key).collect());
+            self.scripted_store(caller)
+                .acquire_all(&AcquireAllInput { value: input.value.provisional(), ..input })
+                .await
+        })
     }
 
     /// Sets the lease of `owner` on `key` to `lease_ms` from now.
     pub async fn extend_lease(
         &self,
-        caller: &impl Caller,
+        caller: &LinkCaller,
         key: &LockKey,
         owner: &[u8],
         fence: Option<Fence>,
@@ -391,119 +404,148 @@ impl Store {
     }
 
     /// Like [`Store::extend_lease`], and also says which hold was extended.
-    pub async fn extend_hold(&self, caller: &impl Caller, input: ExtendLeaseInput<'_>) -> Result<Extension> {
-        dispatch!(self, caller, extend(input))
+    pub fn extend_hold<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        input: ExtendLeaseInput<'a>,
+    ) -> BoxedResult<'a, Extension> {
+        Box::pin(async move { dispatch!(self, caller, extend(input)) })
     }
 
     /// Renews the lease of the grant that wrote `value`. Returns `false` if the key no longer has that value.
-    pub async fn renew_lease(&self, caller: &impl Caller, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<bool> {
-        dispatch!(self, caller, renew(key, value, lease_ms))
+    pub fn renew_lease<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
+        value: &'a [u8],
+        lease_ms: u64,
+    ) -> BoxedResult<'a, bool> {
+        Box::pin(async move { dispatch!(self, caller, renew(key, value, lease_ms)) })
     }
 
     /// Transfers the lock to another owner. Returns `None` if the transferring owner does not hold the lock.
-    pub async fn transfer_lock(
-        &self,
-        caller: &impl Caller,
-        key: &LockKey,
-        request: &TransferRequest<'_>,
+    pub fn transfer_lock<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
+        request: &'a TransferRequest<'a>,
         is_rule_key: bool,
-    ) -> Result<Option<TransferredLock>> {
-        dispatch!(self, caller, transfer(LockTransferInput { key, is_rule_key, request }))
+    ) -> BoxedResult<'a, Option<TransferredLock>> {
+        Box::pin(async move { dispatch!(self, caller, transfer(LockTransferInput { key, is_rule_key, request })) })
     }
 
     /// Reads a lock, and holds of its group if it has one.
-    pub async fn read_holds(&self, caller: &impl Caller, key: &LockKey, selection: HoldSelection) -> Result<LockHolds> {
-        dispatch!(self, caller, read_holds(key, selection))
+    pub fn read_holds<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
+        selection: HoldSelection,
+    ) -> BoxedResult<'a, LockHolds> {
+        Box::pin(async move { dispatch!(self, caller, read_holds(key, selection)) })
     }
 
     /// Checks that the group of `key` has a hold with `fence`. Returns the keys of which one changes, from now on, when that hold ends.
-    pub async fn prepare_guard(
-        &self,
-        caller: &impl Caller,
-        key: &LockKey,
+    pub fn prepare_guard<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
         fence: Fence,
-    ) -> Result<Option<[Vec<u8>; 2]>> {
-        let holds = self.read_holds(caller, key, HoldSelection::WithFence(fence)).await?.holds;
-        let Some(owner) = holds.first().map(|hold| owner_of(&hold.value)) else { return Ok(None) };
-        let guard_keys = [&b""[..], owner].map(|owner| self.key_layout().guard_key(key, owner));
-        let mut args = ScriptArgs::new(&[&key.name, &guard_keys[0]], &[]);
-        self.encoder.group_args(&key.for_holder(owner)).append_to(&mut args, fence.0.to_string().as_bytes());
-        Ok((self.script_runner.run(&script::GUARD, caller, &args).await?.as_integer()? == 1).then_some(guard_keys))
+    ) -> BoxedResult<'a, Option<[Vec<u8>; 2]>> {
+        Box::pin(async move {
+            let holds = self.read_holds(caller, key, HoldSelection::WithFence(fence)).await?.holds;
+            let Some(owner) = holds.first().map(|hold| owner_of(&hold.value)) else { return Ok(None) };
+            let guard_keys = [&b""[..], owner].map(|owner| self.key_layout().guard_key(key, owner));
+            let mut args = ScriptArgs::new(&[&key.name, &guard_keys[0]], &[]);
+            self.encoder.group_args(&key.for_holder(owner)).append_to(&mut args, fence.0.to_string().as_bytes());
+            Ok((self.script_runner.run(&script::GUARD, caller, &args).await?.as_integer()? == 1).then_some(guard_keys))
+        })
     }
 
     /// Reads the holder of `key`, or `None` if the lock is free. For a hold key, that is the hold or else the lock's exclusive holder.
-    pub async fn read_holder(
-        &self,
-        caller: &impl Caller,
-        key: &LockKey,
+    pub fn read_holder<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
         is_rule_key: bool,
-    ) -> Result<Option<HeldLock>> {
-        dispatch!(self, caller, read_holder(key, ReadMode::Unconfirmed, is_rule_key))
+    ) -> BoxedResult<'a, Option<HeldLock>> {
+        Box::pin(async move { dispatch!(self, caller, read_holder(key, ReadMode::Unconfirmed, is_rule_key)) })
     }
 
     /// Like [`Store::read_holder`], but on a quorum it fails unless a majority confirms the hold. `read_holder` assumes that masters that
     /// do not reply have the lock too.
-    pub async fn read_confirmed_holder(&self, caller: &impl Caller, key: &LockKey) -> Result<Option<HeldLock>> {
-        dispatch!(self, caller, read_holder(key, ReadMode::Confirmed, true))
+    pub fn read_confirmed_holder<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
+    ) -> BoxedResult<'a, Option<HeldLock>> {
+        Box::pin(async move { dispatch!(self, caller, read_holder(key, ReadMode::Confirmed, true)) })
     }
 
     /// Like [`Store::read_holder`], but fails if the caller's user may not modify the queue of `key`.
-    pub async fn read_holder_checking_acl(
-        &self,
-        caller: &impl Caller,
-        key: &LockKey,
+    pub fn read_holder_checking_acl<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
         is_rule_key: bool,
-    ) -> Result<Option<HeldLock>> {
-        dispatch!(self, caller, read_holder(key, ReadMode::ForUpdate, is_rule_key))
+    ) -> BoxedResult<'a, Option<HeldLock>> {
+        Box::pin(async move { dispatch!(self, caller, read_holder(key, ReadMode::ForUpdate, is_rule_key)) })
     }
 
     /// Reads those of `keys` that `request` selects, as [`Store::list_locks`] does with the keys of a page.
-    pub async fn read_locks(
-        &self,
-        caller: &impl Caller,
-        request: &ScanRequest<'_>,
+    pub fn read_locks<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        request: &'a ScanRequest<'a>,
         keys: Vec<LockKey>,
-    ) -> Result<LockScanPage> {
-        if Store::has_single_master(caller) {
-            return request.read_selected(&TypeErasedCaller::new(caller.clone()), keys).await;
-        }
-        let reads = keys.into_iter().map(async |key| {
-            let held = self.read_holder(caller, &key, true).await;
-            request.keep_if_held(key, held)
-        });
-        let strings = join_all(reads).await.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?;
-        Ok(LockScanPage { strings, ..LockScanPage::default() })
+    ) -> BoxedResult<'a, LockScanPage> {
+        Box::pin(async move {
+            if Store::has_single_master(caller) {
+                return request.read_selected(caller, keys).await;
+            }
+            let reads = keys.into_iter().map(async |key| {
+                let held = self.read_holder(caller, &key, true).await;
+                request.keep_if_held(key, held)
+            });
+            let strings = join_all(reads).await.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?;
+            Ok(LockScanPage { strings, ..LockScanPage::default() })
+        })
     }
 
     /// Returns the selected keys of one page. The caller must decide which are locks, and apply the owner filter itself.
-    pub async fn list_locks(&self, caller: &impl Caller, request: &ScanRequest<'_>) -> Result<LockScanPage> {
-        dispatch!(self, caller, list_locks(request))
+    pub fn list_locks<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        request: &'a ScanRequest<'a>,
+    ) -> BoxedResult<'a, LockScanPage> {
+        Box::pin(async move { dispatch!(self, caller, list_locks(request)) })
     }
 
     /// Whether each lock is stored on one master and not on a quorum, so that a native `SET NX` or `EVAL` can acquire it.
-    pub fn has_single_master(caller: &impl Caller) -> bool {
+    pub fn has_single_master(caller: &LinkCaller) -> bool {
         caller.quorum_callers().is_none()
     }
 
     /// Deletes the `value` that a `SET NX` has just written. If more than `left_max_ms` of the key's lease is left, another client wrote
     /// the key, and it is kept. Pass `None` for a value without expiry.
-    pub async fn undo_set_nx(
-        &self,
-        caller: &impl Caller,
-        key: &LockKey,
-        value: &[u8],
+    pub fn undo_set_nx<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
+        value: &'a [u8],
         left_max_ms: Option<u64>,
-    ) -> Result<bool> {
-        let encode = |_| {
-            let mut args = ScriptArgs::new(&[&key.name], &[value]);
-            args.push_optional(left_max_ms);
-            Ok((&*script::UNDO, args.with_only_first_key_needed()))
-        };
-        let (reply, receipt) = self.script_runner.run_admitted(caller, (key, Access::Grant), encode).await?;
-        if reply?.as_integer()? != 1 {
-            return Ok(false);
-        }
-        self.script_runner.recorder(&receipt).end(key, Release::Token(value)).map(|()| true)
+    ) -> BoxedResult<'a, bool> {
+        Box::pin(async move {
+            let encode = |_| {
+                let mut args = ScriptArgs::new(&[&key.name], &[value]);
+                args.push_optional(left_max_ms);
+                Ok((&*script::UNDO, args.with_only_first_key_needed()))
+            };
+            let (reply, receipt) = self.script_runner.run_admitted(caller, (key, Access::Grant), encode).await?;
+            if reply?.as_integer()? != 1 {
+                return Ok(false);
+            }
+            self.script_runner.recorder(&receipt).end(key, Release::Token(value)).map(|()| true)
+        })
     }
 
     /// Whether a call that has waited for its master from `since` until now counts as held back.
@@ -512,47 +554,56 @@ impl Store {
     }
 
     /// Sends a client's `SET NX` without a script, once the key's master has recovered. Returns whether the key was set.
-    pub async fn send_native_set_nx<C: Caller>(
-        &self,
-        (client, service): (&C, &C),
-        key: &LockKey,
-        args: &SetNxArgs<'_>,
-    ) -> Result<bool, NativeSetNxError> {
-        let mut epoch = None;
-        if self.leases().gate().is_some() {
-            match self.script_runner.admit(client, &key.name, Access::Grant).await {
-                Ok(admitted) if admitted.was_held_back && client.check_abandoned(key) => {
-                    return Err(NativeSetNxError::Call(abandoned_error()));
+    pub fn send_native_set_nx<'a>(
+        &'a self,
+        (client, service): (&'a LinkCaller, &'a LinkCaller),
+        key: &'a LockKey,
+        args: &'a SetNxArgs<'a>,
+    ) -> LocalBoxFuture<'a, Result<bool, NativeSetNxError>> {
+        Box::pin(async move {
+            let mut epoch = None;
+            if self.leases().gate().is_some() {
+                match self.script_runner.admit(client, &key.name, Access::Grant).await {
+                    Ok(admitted) if admitted.was_held_back && client.check_abandoned(key) => {
+                        return Err(NativeSetNxError::Call(abandoned_error()));
+                    }
+                    Ok(admitted) => epoch = admitted.epoch,
+                    Err(StoreError::Call(error)) => return Err(NativeSetNxError::Call(error)),
+                    Err(error) => return Err(NativeSetNxError::Refused(error.to_string())),
                 }
-                Ok(admitted) => epoch = admitted.epoch,
-                Err(StoreError::Call(error)) => return Err(NativeSetNxError::Call(error)),
-                Err(error) => return Err(NativeSetNxError::Refused(error.to_string())),
             }
-        }
-        if !plain::send_native_set_nx(client, service, args).await? {
-            return Ok(false);
-        }
-        let Some(epoch) = epoch else { return Ok(true) };
-        let reader = KeyReader { runner: &self.script_runner };
-        match reader.record_after_write(service, key, &epoch, Origin::Take).await {
-            Ok(true) => {}
-            Ok(false) => self.leases().ledger(key).record_unreadable(key, Origin::Take, self.leases().now()),
-            Err(_) => return Err(NativeSetNxError::Call(CallError::Lost(MASTER_CHANGED_MESSAGE.into()))),
-        }
-        Ok(true)
+            if !plain::send_native_set_nx(client, service, args).await? {
+                return Ok(false);
+            }
+            let Some(epoch) = epoch else { return Ok(true) };
+            let reader = KeyReader { runner: &self.script_runner };
+            match reader.record_after_write(service, key, &epoch, Origin::Take).await {
+                Ok(true) => {}
+                Ok(false) => self.leases().ledger(key).record_unreadable(key, Origin::Take, self.leases().now()),
+                Err(_) => return Err(NativeSetNxError::Call(CallError::Lost(MASTER_CHANGED_MESSAGE.into()))),
+            }
+            Ok(true)
+        })
     }
 
     /// Writes a lock if its key does not exist. Fences issued afterwards are higher than the imported one.
-    pub async fn import(&self, caller: &impl Caller, key: &LockKey, lock: &ImportedLock<'_>) -> Result<ImportOutcome> {
-        let encode = |_| {
-            let mut args = self.encoder.encode_lock_import(key, lock);
-            if let ImportedLock::Fenced { owner, mode, .. } = *lock
-                && !mode.is_exclusive()
-            {
-                self.encoder.group_args(&key.for_holder(owner)).append_to(&mut args, &join_options(mode));
-            }
-            Ok((&*script::IMPORT, args))
-        };
-        parse_import_outcome(&self.script_runner.run_admitted(caller, (key, Access::Grant), encode).await?.0?)
+    pub fn import<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
+        lock: &'a ImportedLock<'a>,
+    ) -> BoxedResult<'a, ImportOutcome> {
+        Box::pin(async move {
+            let encode = |_| {
+                let mut args = self.encoder.encode_lock_import(key, lock);
+                if let ImportedLock::Fenced { owner, mode, .. } = *lock
+                    && !mode.is_exclusive()
+                {
+                    self.encoder.group_args(&key.for_holder(owner)).append_to(&mut args, &join_options(mode));
+                }
+                Ok((&*script::IMPORT, args))
+            };
+            parse_import_outcome(&self.script_runner.run_admitted(caller, (key, Access::Grant), encode).await?.0?)
+        })
     }
 }

@@ -3,7 +3,7 @@
 use futures_util::future::try_join_all;
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::domain::Db;
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
 
 use crate::companion::{FENCE_COUNTER_KEY, IMPORTED_KEY, KeyLayout, roster_keys};
@@ -15,10 +15,10 @@ use crate::reply::Reply;
 const COUNTER_SCAN_PAGES_MAX: usize = 10;
 
 /// Whether the upstream has ever issued a fence. `caller_in` returns a caller for a database, and `first_slots` has each master's.
-pub async fn has_issued_fences<C: Caller>(
+pub async fn has_issued_fences(
     layout: KeyLayout,
     default_db: Db,
-    caller_in: impl Fn(Db) -> C,
+    caller_in: impl Fn(Db) -> LinkCaller,
     first_slots: &[Option<Slot>],
 ) -> Result<bool> {
     let exists = async |db: Db, key: &[u8]| Ok(call(&caller_in(db), &[b"EXISTS", key]).await? == Reply::Integer(1));
@@ -40,7 +40,7 @@ pub async fn has_issued_fences<C: Caller>(
     Ok(found?.contains(&true))
 }
 
-async fn has_counter_of_any_slot(caller: &impl Caller) -> Result<bool> {
+async fn has_counter_of_any_slot(caller: &LinkCaller) -> Result<bool> {
     let (pattern, mut cursor) = ([FENCE_COUNTER_KEY, b"*"].concat(), b"0".to_vec());
     for _ in 0..COUNTER_SCAN_PAGES_MAX {
         let page = call(caller, &[b"SCAN", &cursor, b"MATCH", &pattern, b"COUNT", b"1000"]).await?;
@@ -54,7 +54,7 @@ async fn has_counter_of_any_slot(caller: &impl Caller) -> Result<bool> {
 }
 
 /// Tells the nodes that the caller's database has got locks that they have not granted, and which last for up to `lease_ms`.
-pub async fn announce_import(caller: &impl Caller, import_id: u64, lease_ms: u64) -> Result<()> {
+pub async fn announce_import(caller: &LinkCaller, import_id: u64, lease_ms: u64) -> Result<()> {
     let left_ms = call(caller, &[b"PTTL", IMPORTED_KEY]).await?.as_integer()?;
     let lifetime_ms = lease_ms.max(left_ms.try_into().unwrap_or(1)).to_string();
     call(caller, &[b"SET", IMPORTED_KEY, import_id.to_string().as_bytes(), b"PX", lifetime_ms.as_bytes()])
@@ -63,6 +63,6 @@ pub async fn announce_import(caller: &impl Caller, import_id: u64, lease_ms: u64
 }
 
 /// The ID of the latest import into the caller's database, unless its locks have expired.
-pub async fn read_import_id(caller: &impl Caller) -> Result<Option<u64>> {
+pub async fn read_import_id(caller: &LinkCaller) -> Result<Option<u64>> {
     Ok(if let Reply::Text(id) = call(caller, &[b"GET", IMPORTED_KEY]).await? { parse_decimal(&id) } else { None })
 }

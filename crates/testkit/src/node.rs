@@ -16,7 +16,6 @@ use lockgate_config::url::Upstream;
 use lockgate_engine::signing::SigningKey;
 use lockgate_engine::{EventClient, KeepaliveLocks, LockReply, LockService, LockSettings, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
-use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::router::{Router, RouterContext};
 
@@ -213,7 +212,7 @@ fn items(reply: LockReply) -> Vec<LockReply> {
     }
 }
 
-fn request_context(router: &Rc<Router>, db: u32) -> RequestContext<LinkCaller> {
+fn request_context(router: &Rc<Router>, db: u32) -> RequestContext {
     let caller = router.service_caller(db);
     RequestContext {
         db,

@@ -8,7 +8,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use super::record::Record;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_store::reply::Reply;
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// It is in the database that the upstream URL selects.
 const RECORD_KEY: &str = "lockgate:terraform";
@@ -26,7 +26,7 @@ pub(super) enum UpstreamError {
 pub(super) struct StoredRecord(Vec<Record>);
 
 impl StoredRecord {
-    pub async fn read(caller: &impl Caller) -> Result<StoredRecord, UpstreamError> {
+    pub async fn read(caller: &LinkCaller) -> Result<StoredRecord, UpstreamError> {
         let replies = call_majority(caller, "HGETALL", &[]).await?;
         replies.iter().map(decode).collect::<Option<_>>().map(StoredRecord).ok_or(UpstreamError::Damaged)
     }
@@ -38,7 +38,7 @@ impl StoredRecord {
     }
 
     /// Writes the entries in which `record` differs from what was read.
-    pub async fn update(&self, caller: &impl Caller, record: &Record) -> Result<(), UpstreamError> {
+    pub async fn update(&self, caller: &LinkCaller, record: &Record) -> Result<(), UpstreamError> {
         let changed = record.entries().filter(|(name, entry)| self.0.iter().any(|copy| copy.get(name) != Some(entry)));
         let changed: Vec<String> =
             changed.flat_map(|(name, entry)| [name.to_owned(), serde_json::json!(entry).to_string()]).collect();
@@ -64,7 +64,7 @@ fn decode(reply: &Reply) -> Option<Record> {
 }
 
 /// Runs `command` on the record's key on every master that has one, and returns as soon as a majority has replied without an error.
-async fn call_majority(caller: &impl Caller, command: &str, args: &[String]) -> Result<Vec<Reply>, UpstreamError> {
+async fn call_majority(caller: &LinkCaller, command: &str, args: &[String]) -> Result<Vec<Reply>, UpstreamError> {
     let words = [command, RECORD_KEY].into_iter().chain(args.iter().map(String::as_str));
     let words: Vec<&[u8]> = words.map(str::as_bytes).collect();
     let mut request = Vec::new();

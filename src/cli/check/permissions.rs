@@ -9,6 +9,7 @@ use lockgate_config::url::Upstream;
 use lockgate_core::domain::ReplicaRequirement;
 use lockgate_store::permissions::{Deployment, Need, Permission, PermissionProbe, PermissionReport, grant_command};
 use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::CustomLink;
 use lockgate_upstream::cluster::slot::Slot;
 
 const TOPIC: &str = "permissions";
@@ -26,7 +27,7 @@ pub(super) fn check_permissions(
     let pipeline = async |requests: Vec<Vec<u8>>| {
         connection.pipeline_raw(&requests).map_err(|error| CallError::Lost(error.to_string()))
     };
-    match block_on(PermissionProbe::new(is_tested, connection.db, slot).run(&connection, pipeline)) {
+    match block_on(PermissionProbe::new(is_tested, connection.db, slot).run(&connection.caller(), pipeline)) {
         Ok(report) => {
             let recovers = config.failover.reclaim && !matches!(config.upstream, Upstream::Quorum(_));
             evaluate_report(report, deployment, recovers, server.endpoint.user.as_deref())

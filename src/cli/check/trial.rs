@@ -9,6 +9,7 @@ use lockgate_config::Config;
 use lockgate_config::url::Upstream;
 use lockgate_core::domain::LockKey;
 use lockgate_store::{SelfTest, companion};
+use lockgate_upstream::call::caller::CustomLink;
 use lockgate_upstream::capabilities::{Capabilities, Capability};
 use lockgate_upstream::cluster::slot::Slot;
 
@@ -43,7 +44,7 @@ pub(super) fn run_trial(
     let cannot_lock = facts.is_replica || facts.script_error.is_some() || (facts.is_cluster && slot.is_none());
     if !cannot_lock {
         let key = LockKey::new(connection.db, &name);
-        let outcome = block_on(SelfTest::new(&store).run_lock_cycle(connection, &key));
+        let outcome = block_on(SelfTest::new(&store).run_lock_cycle(&connection.caller(), &key));
         facts.shared_lock_error = outcome.as_ref().ok().and_then(Option::as_ref).map(ToString::to_string);
         facts.lock_cycle = Some(outcome.map(drop));
     }

@@ -22,6 +22,7 @@ use lockgate_store::companion::DETECTED_KEY;
 use lockgate_store::detected::{Detected, read_detected};
 use lockgate_store::{HeldLock, HoldSelection, HolderOutcome, ScriptContext, Store};
 use lockgate_telemetry::log::print_error;
+use lockgate_upstream::call::caller::CustomLink;
 
 /// A value of this many bytes or more is data, unless its rule has `set_acquires` or `owner`.
 const MAX_LOCK_VALUE_BYTES: usize = 64 << 10;
@@ -40,7 +41,7 @@ impl DirectLocks<'_> {
             let connection = masters.master_for_key(name.as_bytes());
             let key = LockKey::new(connection.db, name.as_bytes());
             let is_rule_key = is_lock_by_name(rules, &key.name) || self.is_detected_lock(&store, &key);
-            match block_on(store.release(connection, &key, None, None, &[], script_context(), is_rule_key)) {
+            match block_on(store.release(&connection.caller(), &key, None, None, &[], script_context(), is_rule_key)) {
                 Ok(freed) if freed.outcome == HolderOutcome::Applied => {
                     let record =
                         freed.forced_value.and_then(|value| LockRecord::from_redis_value(&key.name, &value, None));
@@ -80,10 +81,11 @@ impl DirectLocks<'_> {
     fn is_detected_lock(&self, store: &Store, key: &LockKey) -> bool {
         let detected_scope = || {
             let Detected { families, .. } =
-                block_on(read_detected(self.masters.master_for_key(DETECTED_KEY))).unwrap_or_default();
+                block_on(read_detected(&self.masters.master_for_key(DETECTED_KEY).caller())).unwrap_or_default();
             families.iter().find(|family| family.has_key(key)).map(|family| KeyScope::Detected(family.tokens))
         };
-        let read = || block_on(store.read_holder(self.masters.master_for_key(&key.name), key, true)).ok().flatten();
+        let read =
+            || block_on(store.read_holder(&self.masters.master_for_key(&key.name).caller(), key, true)).ok().flatten();
         let has_token = |scope: KeyScope| {
             read().is_some_and(|held| scope.is_lock_attempt(&held.value, held.left_ms.is_some(), false))
         };
@@ -95,14 +97,14 @@ impl DirectLocks<'_> {
         let key = LockKey::new(connection.db, &string.key);
         let store = || self.masters.lock_store(self.masters.cluster_slots.is_some()).map_err(fail);
         if is_group_marker(&string.value) {
-            return Ok(block_on(store()?.read_holds(connection, &key, HoldSelection::Some(HOLDERS_MAX)))
+            return Ok(block_on(store()?.read_holds(&connection.caller(), &key, HoldSelection::Some(HOLDERS_MAX)))
                 .map_err(fail)?
                 .holds);
         }
         Ok(match string.value.len() {
             ..MAX_LOCK_VALUE_BYTES => vec![HeldLock { value: string.value[..].into(), left_ms: string.ttl_ms }],
             _ if has_long_locks(self.rules, &string.key) => {
-                Vec::from_iter(block_on(store()?.read_holder(connection, &key, true)).map_err(fail)?)
+                Vec::from_iter(block_on(store()?.read_holder(&connection.caller(), &key, true)).map_err(fail)?)
             }
             _ => Vec::new(),
         })
@@ -197,9 +199,17 @@ impl HoldSource for DirectHolds<'_> {
         let connection = locks.masters.master_for_key(&hold.key);
         let key = LockKey::new(connection.db, &hold.key);
         let is_rule_key = is_lock_by_name(locks.rules, &hold.key);
-        block_on(store.release(connection, &key, Some(&hold.owner), hold.fence(), &[], script_context(), is_rule_key))
-            .map(|freed| freed.outcome == HolderOutcome::Applied)
-            .map_err(|reason| fail(format!("{}: {reason}", table_cell(&hold.key))))
+        block_on(store.release(
+            &connection.caller(),
+            &key,
+            Some(&hold.owner),
+            hold.fence(),
+            &[],
+            script_context(),
+            is_rule_key,
+        ))
+        .map(|freed| freed.outcome == HolderOutcome::Applied)
+        .map_err(|reason| fail(format!("{}: {reason}", table_cell(&hold.key))))
     }
 }
 

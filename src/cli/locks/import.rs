@@ -19,6 +19,7 @@ use lockgate_store::companion;
 use lockgate_store::import::{ImportOutcome, ImportedLock};
 use lockgate_store::unlisted::announce_import;
 use lockgate_telemetry::log::print_error;
+use lockgate_upstream::call::caller::CustomLink;
 
 /// Reads the lines that `export` writes, from `file` or else from standard input. Existing keys are skipped.
 pub(super) fn import_locks(
@@ -60,7 +61,7 @@ pub(super) fn import_locks(
     }
     if let Some(lease_ms) = longest_native_lease_ms
         && let Err(error) =
-            block_on(announce_import(masters.master_for_key(companion::IMPORTED_KEY), now_ms(), lease_ms))
+            block_on(announce_import(&masters.master_for_key(companion::IMPORTED_KEY).caller(), now_ms(), lease_ms))
     {
         is_announced = false;
         print_error(format_args!(
@@ -95,5 +96,5 @@ fn import_record(store: &Store, masters: &MasterConnections, record: &LockRecord
         }
     };
     let connection = masters.master_for_key(&record.key);
-    block_on(store.import(connection, &LockKey::new(connection.db, &record.key), &import))
+    block_on(store.import(&connection.caller(), &LockKey::new(connection.db, &record.key), &import))
 }

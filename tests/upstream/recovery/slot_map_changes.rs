@@ -7,7 +7,7 @@ use std::time::Duration;
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_testkit::{RedisServer, Reply, TIMEOUT, command};
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::call::{Admission, CallError, Caller};
+use lockgate_upstream::call::{Admission, CallError};
 use lockgate_upstream::cluster::map::{ClusterView, SlotMap};
 use lockgate_upstream::cluster::state::ClusterState;
 use lockgate_upstream::epoch::{Epoch, EpochGate};

@@ -10,7 +10,6 @@ pub use pending::{CallOutcome, PendingCall};
 pub use request::{LockAnswer, Request};
 
 use std::ops::ControlFlow;
-use std::pin::pin;
 use std::sync::Arc;
 use std::vec;
 
@@ -32,7 +31,8 @@ use lockgate_node::tasks::BackgroundTaskGuard;
 use lockgate_resp::commands::lock_args::{AcquireArgs, LockCommand};
 use lockgate_store::{BatchScriptCall, MAX_BATCH_CALLS, ScriptContext, ScriptReply, Store, StoreError};
 use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// A batch has room for this many calls at first, and then for all. A call is a large struct, so growing in steps is costly.
 const SMALL_BATCH_CALLS: usize = 4;
@@ -106,11 +106,11 @@ impl Batch {
 
     /// Admits or refuses `request`, and adds it to the batch. Returns it, without any effect, if it needs an empty batch, or has to wait
     /// for the blocking call before it.
-    pub(crate) fn add<C: Caller>(
+    pub(crate) fn add(
         &mut self,
         batcher: &Batcher,
         submitter: Submitter<'_>,
-        service: &C,
+        service: &LinkCaller,
         mut request: Request,
     ) -> Option<Request> {
         let user = submitter.user;
@@ -172,7 +172,7 @@ impl Batch {
         None
     }
 
-    pub(crate) fn send<C: Caller>(self, batcher: &Arc<Batcher>, caller: &C) -> SentBatch {
+    pub(crate) fn send(self, batcher: &Arc<Batcher>, caller: &LinkCaller) -> SentBatch {
         let Batch { started_at, calls, .. } = self;
         if let [] | [Call::Pending(_)] = calls[..] {
             return SentBatch::NoScript(BatchReplies {
@@ -202,7 +202,7 @@ impl Batch {
                 Err(error) if error.is_permission_denied() && script_calls.len() > 1 => {
                     let mut replies = Vec::new();
                     for single in script_calls.chunks(1) {
-                        let reply = Box::pin(run_script(store, &caller, single, context)).await;
+                        let reply = run_script(store, &caller, single, context).await;
                         replies.extend(reply.unwrap_or_else(|error| vec![Err(error)]));
                     }
                     (replies, true)
@@ -240,14 +240,13 @@ fn may_share_script(batcher: &Batcher, request: &Request) -> bool {
 }
 
 /// Runs `calls` in the store. A panic there counts as a lost reply, so that every call still gets to its queue.
-async fn run_script<C: Caller>(
+async fn run_script(
     store: &Store,
-    caller: &C,
+    caller: &LinkCaller,
     calls: &[BatchScriptCall<'_>],
     context: ScriptContext,
 ) -> Result<Vec<Result<ScriptReply, StoreError>>, StoreError> {
-    // Pinned here, the large future is not copied into that of `catch_panic`.
-    let replies = catch_panic(pin!(store.run_batch(caller, calls, context))).await;
+    let replies = catch_panic(store.run_batch(caller, calls, context)).await;
     replies.unwrap_or_else(|Panicked| Err(CallError::Lost("internal error in Lockgate".into()).into()))
 }
 
@@ -264,19 +263,14 @@ impl Call {
 
 impl BatchReplies {
     /// Takes back the next call, which is an acquire that its client is going to submit again. Any grant is undone.
-    pub(crate) fn withdraw_next<C: Caller>(&mut self, batcher: &Batcher, service: &C) {
+    pub(crate) fn withdraw_next(&mut self, batcher: &Batcher, service: &LinkCaller) {
         if let (Some(Call::Acquire(attempt, ..)), Some(reply)) = (self.calls.next(), self.replies.next()) {
             abandon_first_attempt(&batcher.waiters, &attempt, reply, service);
         }
     }
 
     /// Finishes the next call, which the client of `ctx` made.
-    pub(crate) fn finish_next<C: Caller>(
-        &mut self,
-        batcher: &Batcher,
-        ctx: &RequestContext<C>,
-        is_connected: bool,
-    ) -> CallOutcome {
+    pub(crate) fn finish_next(&mut self, batcher: &Batcher, ctx: &RequestContext, is_connected: bool) -> CallOutcome {
         let now = self.replied_at;
         let abandon = |attempt: Attempt, rule_pattern, reply| {
             abandon_first_attempt(&batcher.waiters, &attempt, reply, &ctx.service_link);

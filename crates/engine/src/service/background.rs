@@ -91,61 +91,66 @@ impl LockService {
         })
     }
 
-    /// Runs one task. It is called again whenever the task panics.
-    async fn run_task(&self, task: Task, router: &Rc<Router>) {
-        match task {
-            Task::Detection => self.libraries.sync_detection(router).await,
-            Task::Adoption => self.libraries.adoption.adopt_holders(router).await,
-            Task::DetectionByWaiters => {
-                detect_by_waiters(&self.libraries.detection_table, &self.libraries.learner, router).await
-            }
-            Task::UnknownHolders => {
-                let LockService { libraries, inspection, .. } = self;
-                protect_unknown_holders(&libraries.fair, &libraries.detection_table, router, async |key, held| {
-                    inspection.holders.find_holder(key, Some(held)).await.holder.is_some()
-                })
-                .await
-            }
-            Task::LeaseCounts => lockgate_recovery::write_lease_counts(&self.recovery, router).await,
-            Task::Copies => lockgate_recovery::copy_long_leases(&self.recovery).await,
-            Task::FormerRosters => lockgate_recovery::delete_former_rosters(&self.recovery, router).await,
-            Task::LeaseIndex => lockgate_recovery::IndexWriter::new(&self.recovery, router).run().await,
-            Task::Takeover => lockgate_recovery::take_over_leases(&self.recovery, router).await,
-            Task::RosterPolls => lockgate_recovery::poll_rosters(&self.recovery, router).await,
-            Task::SetLocks => lockgate_recovery::adopt_set_locks(&self.recovery, router).await,
-            Task::Freezes => {
-                self.locks
-                    .follow_freezes(router, async || self.inspection.directory.check_for_earlier_locks(router).await)
+    /// Runs one task. It is called again whenever the task panics. The box keeps the body from being inlined, so that
+    /// `bench/run budgets` can leave it out by name.
+    fn run_task<'a>(&'a self, task: Task, router: &'a Rc<Router>) -> BoxedTask<'a> {
+        Box::pin(async move {
+            match task {
+                Task::Detection => self.libraries.sync_detection(router).await,
+                Task::Adoption => self.libraries.adoption.adopt_holders(router).await,
+                Task::DetectionByWaiters => {
+                    detect_by_waiters(&self.libraries.detection_table, &self.libraries.learner, router).await
+                }
+                Task::UnknownHolders => {
+                    let LockService { libraries, inspection, .. } = self;
+                    protect_unknown_holders(&libraries.fair, &libraries.detection_table, router, async |key, held| {
+                        inspection.holders.find_holder(key, Some(held)).await.holder.is_some()
+                    })
                     .await
-            }
-            Task::Pollers => self.libraries.fair.sweep().await,
-            Task::Recovery => lockgate_recovery::follow_masters(&self.recovery, router).await,
-            Task::LeaseChecks => {
-                let LockService { node, locks, recovery, .. } = self;
-                lockgate_recovery::maintain_ledgers(node, &recovery.state, &locks.tables.holds, router).await
-            }
-            Task::Housekeeping => self.locks.leadership.run_election_and_cleanup(router).await,
-            Task::Deadlocks => self.locks.search_for_deadlocks(router).await,
-            Task::QuorumMasters => {
-                watch_quorum_masters(&self.node.settings, &self.node.store, &self.locks.queues.queue_driver, router)
+                }
+                Task::LeaseCounts => lockgate_recovery::write_lease_counts(&self.recovery, router).await,
+                Task::Copies => lockgate_recovery::copy_long_leases(&self.recovery).await,
+                Task::FormerRosters => lockgate_recovery::delete_former_rosters(&self.recovery, router).await,
+                Task::LeaseIndex => lockgate_recovery::IndexWriter::new(&self.recovery, router).run().await,
+                Task::Takeover => lockgate_recovery::take_over_leases(&self.recovery, router).await,
+                Task::RosterPolls => lockgate_recovery::poll_rosters(&self.recovery, router).await,
+                Task::SetLocks => lockgate_recovery::adopt_set_locks(&self.recovery, router).await,
+                Task::Freezes => {
+                    self.locks
+                        .follow_freezes(router, async || {
+                            self.inspection.directory.check_for_earlier_locks(router).await
+                        })
+                        .await
+                }
+                Task::Pollers => self.libraries.fair.sweep().await,
+                Task::Recovery => lockgate_recovery::follow_masters(&self.recovery, router).await,
+                Task::LeaseChecks => {
+                    let LockService { node, locks, recovery, .. } = self;
+                    lockgate_recovery::maintain_ledgers(node, &recovery.state, &locks.tables.holds, router).await
+                }
+                Task::Housekeeping => self.locks.leadership.run_election_and_cleanup(router).await,
+                Task::Deadlocks => self.locks.search_for_deadlocks(router).await,
+                Task::QuorumMasters => {
+                    watch_quorum_masters(&self.node.settings, &self.node.store, &self.locks.queues.queue_driver, router)
+                        .await
+                }
+                Task::ExpiryEvents => self.inspection.watch_expiries(router).await,
+                Task::Overruns => self.inspection.report_overruns().await,
+                Task::SilentEnds => {
+                    self.locks.report_silent_ends(|key, token| self.libraries.fair_table.is_asleep(key, token)).await
+                }
+                Task::WaitNotices => self.locks.send_wait_notices().await,
+                Task::HealthAlerts => {
+                    run_health_alerts(
+                        &self.node.clock,
+                        &self.node.settings,
+                        self.node_id(),
+                        &self.inspection.upstream_health,
+                    )
                     .await
+                }
             }
-            Task::ExpiryEvents => self.inspection.watch_expiries(router).await,
-            Task::Overruns => self.inspection.report_overruns().await,
-            Task::SilentEnds => {
-                self.locks.report_silent_ends(|key, token| self.libraries.fair_table.is_asleep(key, token)).await
-            }
-            Task::WaitNotices => self.locks.send_wait_notices().await,
-            Task::HealthAlerts => {
-                run_health_alerts(
-                    &self.node.clock,
-                    &self.node.settings,
-                    self.node_id(),
-                    &self.inspection.upstream_health,
-                )
-                .await
-            }
-        }
+        })
     }
 
     fn watch_link_driver(self: &Arc<Self>) -> WatchLinkDriver {

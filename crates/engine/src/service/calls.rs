@@ -25,7 +25,6 @@ use lockgate_node::settings::LockKeyRule;
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_telemetry::events::EventClient;
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::router::Router;
 
@@ -51,7 +50,7 @@ impl LockService {
     }
 
     /// Whether the upstream's ACL lets `caller` run the batch script; `None` if the upstream could not be asked.
-    pub fn may_batch<C: Caller>(&self, caller: &C) -> impl Future<Output = Option<bool>> {
+    pub fn may_batch<'a>(&'a self, caller: &'a LinkCaller) -> LocalBoxFuture<'a, Option<bool>> {
         self.node.store.probe_batch_permission(caller)
     }
 
@@ -72,12 +71,7 @@ impl LockService {
     }
 
     /// Finishes the next call of a batch, which the client of `ctx` made.
-    pub fn finish(
-        &self,
-        replies: &mut BatchReplies,
-        ctx: &RequestContext<LinkCaller>,
-        is_connected: bool,
-    ) -> CallOutcome {
+    pub fn finish(&self, replies: &mut BatchReplies, ctx: &RequestContext, is_connected: bool) -> CallOutcome {
         replies.finish_next(&self.batcher, ctx, is_connected)
     }
 
@@ -95,7 +89,7 @@ impl LockService {
     /// polled: dropping the future means that the client disconnected or was unblocked.
     pub fn continue_call<'a>(
         &'a self,
-        ctx: &'a RequestContext<LinkCaller>,
+        ctx: &'a RequestContext,
         call: PendingCall,
         requester: &'a dyn Requester,
         async_calls: Option<&'a AsyncCalls>,
@@ -113,33 +107,10 @@ impl LockService {
     /// Submits, sends and finishes `request` as a batch of one, for a client that has no other call in flight. Cancel-safe.
     pub fn call<'a>(
         &'a self,
-        ctx: &'a RequestContext<LinkCaller>,
+        ctx: &'a RequestContext,
         request: Request,
         requester: &'a dyn Requester,
         async_calls: Option<&'a AsyncCalls>,
-    ) -> LocalBoxFuture<'a, LockAnswer> {
-        self.run_batch_of_one(ctx, request, requester, move |call| {
-            self.continue_call(ctx, call, requester, async_calls)
-        })
-    }
-
-    /// Like [`Self::call`], for a `LOCK.*` command. It takes any caller, so that tests can pass their own.
-    pub async fn run_command<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        command: LockCommand,
-        requester: &dyn Requester,
-    ) -> LockReply {
-        let continue_call = |call| self.pending_call_future(ctx, call, requester);
-        self.run_batch_of_one(ctx, Request::from_command(ctx.db, command), requester, continue_call).await.into()
-    }
-
-    fn run_batch_of_one<'a, C: Caller>(
-        &'a self,
-        ctx: &'a RequestContext<C>,
-        request: Request,
-        requester: &'a dyn Requester,
-        continue_call: impl FnOnce(PendingCall) -> LocalBoxFuture<'a, LockAnswer> + 'a,
     ) -> LocalBoxFuture<'a, LockAnswer> {
         let batcher = &self.batcher;
         let mut batch = self.new_batch();
@@ -149,7 +120,7 @@ impl LockService {
         let finish = move |mut replies: BatchReplies, is_connected| -> LocalBoxFuture<'a, LockAnswer> {
             match replies.finish_next(batcher, ctx, is_connected) {
                 CallOutcome::Answered(answer) => Box::pin(ready(answer)),
-                CallOutcome::Continues(call) => continue_call(call),
+                CallOutcome::Continues(call) => self.continue_call(ctx, call, requester, async_calls),
                 CallOutcome::Abandoned => Box::pin(ready(LockAnswer::Reply(LockReply::Nil))),
             }
         };
@@ -162,9 +133,19 @@ impl LockService {
         }
     }
 
-    fn pending_call_future<'a, C: Caller>(
+    /// Like [`Self::call`], for a `LOCK.*` command of a client that cannot use `ASYNC`.
+    pub async fn run_command(
+        &self,
+        ctx: &RequestContext,
+        command: LockCommand,
+        requester: &dyn Requester,
+    ) -> LockReply {
+        self.call(ctx, Request::from_command(ctx.db, command), requester, None).await.into()
+    }
+
+    fn pending_call_future<'a>(
         &'a self,
-        ctx: &'a RequestContext<C>,
+        ctx: &'a RequestContext,
         PendingCall { request, stage }: PendingCall,
         requester: &'a dyn Requester,
     ) -> LocalBoxFuture<'a, LockAnswer> {
@@ -203,9 +184,9 @@ impl LockService {
         }
     }
 
-    async fn dispatch_command<C: Caller>(
+    async fn dispatch_command(
         &self,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         command: LockCommand,
         requester: &dyn Requester,
     ) -> CallResult {
@@ -263,7 +244,7 @@ impl LockService {
         }
     }
 
-    async fn stats_reply<C: Caller>(&self, ctx: &RequestContext<C>) -> LockReply {
+    async fn stats_reply(&self, ctx: &RequestContext) -> LockReply {
         let reports = self.inspection.reports();
         let visible = self.inspection.name_access.check(ctx, || reports.stats_patterns()).await;
         reports.stats_reply(&visible, &ctx.user)
@@ -301,13 +282,13 @@ impl LockService {
 }
 
 /// A batch of one that its client is waiting for. If the client stops waiting, a background task handles the reply.
-struct AwaitedBatch<'a, C: Caller> {
+struct AwaitedBatch<'a> {
     replies: Option<LocalBoxFuture<'static, BatchReplies>>,
     batcher: &'a Arc<Batcher>,
-    ctx: &'a RequestContext<C>,
+    ctx: &'a RequestContext,
 }
 
-impl<C: Caller> AwaitedBatch<'_, C> {
+impl AwaitedBatch<'_> {
     async fn replies(mut self) -> BatchReplies {
         let replies = match &mut self.replies {
             Some(replies) => replies.await,
@@ -318,7 +299,7 @@ impl<C: Caller> AwaitedBatch<'_, C> {
     }
 }
 
-impl<C: Caller> Drop for AwaitedBatch<'_, C> {
+impl Drop for AwaitedBatch<'_> {
     fn drop(&mut self) {
         let Some(replies) = self.replies.take() else { return };
         let batcher = self.batcher.clone();

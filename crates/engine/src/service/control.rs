@@ -22,7 +22,6 @@ use lockgate_node::settings::{DeadlockMode, LockKeyRules, LockLimits, Reloadable
 use lockgate_store::{CLOCK_READING_DELAY_MAX_US, ChangeHints, KeyLayout};
 use lockgate_telemetry::events::EventHub;
 use lockgate_telemetry::panic_guard::BoxedTask;
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::capabilities::{Capabilities, Capability};
 use lockgate_upstream::confirmation::{MasterConfirmation, Peers};
 use lockgate_upstream::links::LinkSettings;
@@ -126,7 +125,7 @@ impl LockService {
     }
 
     /// The lock's value, read with the client's identity. `None` if the lock is free or the read fails.
-    pub async fn read_lock_value<C: Caller>(&self, ctx: &RequestContext<C>, key: &LockKey) -> Option<Arc<[u8]>> {
+    pub async fn read_lock_value(&self, ctx: &RequestContext, key: &LockKey) -> Option<Arc<[u8]>> {
         self.node.store.read_holder(&ctx.client_link, key, true).await.ok()?.map(|held| held.value)
     }
 

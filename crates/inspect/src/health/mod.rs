@@ -25,7 +25,7 @@ use lockgate_store::quorum::VoteEligibility;
 use lockgate_store::{ErrorKind, SelfTest, Store, StoreError, companion};
 use lockgate_telemetry::events::SystemEvent;
 use lockgate_tls::effective_validity_per_file;
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::confirmation::{MasterConfirmation, MasterUnconfirmed};
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::router::Router;
@@ -133,7 +133,7 @@ impl UpstreamHealth {
         if keys.is_empty() {
             return Some("no master is known".to_owned());
         }
-        let outcome = select_ok(keys.iter().map(|key| Box::pin(test.try_grant(&caller, key)))).await;
+        let outcome = select_ok(keys.iter().map(|key| test.try_grant(&caller, key))).await;
         // A master that is full, cannot save or lacks replicas refuses every node alike, and still serves reads and releases.
         let is_denied =
             |error: &StoreError| error.is_permission_denied() || error.kind() == Some(ErrorKind::UnknownCommand);
@@ -281,7 +281,7 @@ impl UpstreamHealth {
     }
 
     /// Checks which quorum `masters` can vote, each time a health report asks. Runs until dropped. `addresses[i]` belongs to `masters[i]`.
-    pub async fn run_quorum_vote_checks<C: Caller>(&self, masters: &[C], addresses: &[String], db: Db) {
+    pub async fn run_quorum_vote_checks(&self, masters: &[LinkCaller], addresses: &[String], db: Db) {
         let checks = self.probed_masters.vote_checks();
         loop {
             checks.wait_for_request().await;

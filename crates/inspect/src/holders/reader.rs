@@ -14,9 +14,9 @@ use lockgate_locks::queue_driver::QueueDriver;
 use lockgate_node::Node;
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::{HeldLock, StoreError};
-use lockgate_upstream::call::Caller;
 
 use super::lookup::{HolderLookup, HolderQuery, HolderReport};
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// Further holders of a key are not shown.
 const HOLDERS_MAX: usize = 32;
@@ -59,9 +59,9 @@ impl LockReader {
     }
 
     /// Reads a lock as the client's upstream user. If the lock is free and has waiters, triggers a hand-over.
-    pub async fn read_lock<C: Caller>(
+    pub async fn read_lock(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         key: &LockKey,
         access: LockAccess,
     ) -> Result<Option<HeldLock>, StoreError> {
@@ -72,9 +72,9 @@ impl LockReader {
     }
 
     /// Like [`Self::read_lock`], but returns the hold of `owner` in place of a group's marker.
-    pub async fn read_hold_of<C: Caller>(
+    pub async fn read_hold_of(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         key: &LockKey,
         owner: &OwnerId,
     ) -> Result<Option<HeldLock>, StoreError> {
@@ -87,9 +87,9 @@ impl LockReader {
     }
 
     /// Like [`Self::read_lock`], but fails for a library's hash or sorted set.
-    async fn read_string_lock<C: Caller>(
+    async fn read_string_lock(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         key: &LockKey,
         access: LockAccess,
     ) -> Result<Option<HeldLock>, StoreError> {
@@ -105,7 +105,7 @@ impl LockReader {
     }
 
     /// Like [`Self::read_lock`], with all owners of a hash or sorted set.
-    pub async fn read_lock_state<C: Caller>(&self, caller: &C, key: &LockKey) -> Result<LockState, StoreError> {
+    pub async fn read_lock_state(&self, caller: &LinkCaller, key: &LockKey) -> Result<LockState, StoreError> {
         match self.read_string_lock(caller, key, LockAccess::Read).await {
             Ok(held) => Ok((held, Vec::new())),
             Err(error) => {
@@ -131,9 +131,9 @@ impl LockReader {
     }
 
     /// Reads `keys`, which are no strings, and returns those that are locks, or with `accepts_undetected` may yet turn out to be.
-    pub async fn read_collection_locks<C: Caller>(
+    pub async fn read_collection_locks(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         mut keys: Vec<LockKey>,
         accepts_undetected: bool,
     ) -> Result<Vec<(LockKey, CollectionLock)>, StoreError> {
@@ -169,9 +169,9 @@ impl LockReader {
     }
 
     /// Handles the `error` of reading `key` as a string. Returns that error if the key is no lock of another type either.
-    pub async fn read_collection_lock<C: Caller>(
+    pub async fn read_collection_lock(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         key: &LockKey,
         error: StoreError,
         accepts_undetected: bool,

@@ -9,7 +9,6 @@ use lockgate_node::Node;
 use lockgate_node::reply::{CallResult, LockReply, array, bulk, integer};
 use lockgate_store::StoreError;
 use lockgate_store::freezes::Freeze;
-use lockgate_upstream::call::Caller;
 
 use super::name_access::drop_denied;
 use super::queue_lengths::standbys_field;
@@ -39,7 +38,7 @@ pub struct FreezeListing<'a> {
 
 impl FreezeListing<'_> {
     /// Answers from this node's copy, which is the one that it enforces.
-    pub async fn run<C: Caller>(&self, ctx: &RequestContext<C>) -> CallResult {
+    pub async fn run(&self, ctx: &RequestContext) -> CallResult {
         let freezes = self.node.store.freezes();
         if !freezes.is_loaded() {
             freezes.request_sync().await?;
@@ -97,9 +96,9 @@ impl FreezeListing<'_> {
     }
 
     /// The reply entries of the first queues whose keys the client may read, each with its `freeze_index`.
-    async fn describe_queues<C: Caller>(
+    async fn describe_queues(
         &self,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         queues: &[FrozenQueue],
     ) -> Result<Vec<(usize, LockReply)>, StoreError> {
         let describe = async |FrozenQueue { freeze_index, key, waiters, standbys }: &FrozenQueue| {

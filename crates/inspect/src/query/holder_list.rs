@@ -6,10 +6,10 @@ use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::value::LockValue;
 use lockgate_node::reply::{CallResult, LockReply, array, bulk, integer};
 use lockgate_store::{HeldLock, HoldSelection, Store};
-use lockgate_upstream::call::Caller;
 
 use super::clients::client_fields;
 use crate::holders::{HolderLookup, HolderQuery, HolderReport, LockReader};
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// The holds that the other nodes are asked about in one request.
 const HOLDS_PER_QUERY_MAX: usize = 1000;
@@ -21,7 +21,7 @@ pub struct HolderList<'a> {
 }
 
 impl HolderList<'_> {
-    pub async fn run<C: Caller>(self, caller: &C, key: LockKey, owner: Option<OwnerId>) -> CallResult {
+    pub async fn run(self, caller: &LinkCaller, key: LockKey, owner: Option<OwnerId>) -> CallResult {
         let (held, owners) = self.reader.read_lock_state(caller, &key).await?;
         let mut holds = match held {
             Some(held) if is_group_marker(&held.value) => {

@@ -14,7 +14,7 @@ use lockgate_node::Node;
 use lockgate_node::peers::{OrEmpty, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, parse_number};
 use lockgate_store::unlisted::{has_issued_fences, read_import_id};
 use lockgate_store::{Store, StoreError};
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::router::Router;
 
@@ -126,7 +126,7 @@ impl LockDirectory {
     }
 
     /// Asks all nodes. `service` is Lockgate's own caller in `db`.
-    pub async fn collect(&self, service: &impl Caller, db: Db) -> KnownLocks {
+    pub async fn collect(&self, service: &LinkCaller, db: Db) -> KnownLocks {
         let (answers, unlisted_causes) = self.ask_peers(service, RpcRequest::KnownLocks { db }).await;
         let has_gaps = self.node.store.capabilities().lacks(Capability::PubSub);
         let mut known = KnownLocks { has_gaps, unlisted_causes, ..KnownLocks::default() };
@@ -136,7 +136,7 @@ impl LockDirectory {
     }
 
     /// About `count` names from the position `cursor` on.
-    pub async fn collect_page(&self, service: &impl Caller, db: Db, cursor: u64, count: usize) -> KnownPage {
+    pub async fn collect_page(&self, service: &LinkCaller, db: Db, cursor: u64, count: usize) -> KnownPage {
         // The name after the last gives the next cursor.
         let max = count + 1;
         let (mut answers, causes) = self.ask_peers(service, RpcRequest::ListLockNames { db, cursor, max }).await;
@@ -171,7 +171,7 @@ impl LockDirectory {
     /// Each peer's locks, or `None` if it is silent, and why there can be `LOCK.*` locks that no live node knows.
     async fn ask_peers(
         &self,
-        service: &impl Caller,
+        service: &LinkCaller,
         request: RpcRequest,
     ) -> (Vec<(Arc<str>, Option<NodeLocks>)>, Option<Causes>) {
         self.node.store.freezes().wait_until_loaded().await;

@@ -16,7 +16,6 @@ use lockgate_node::clock::Clock;
 use lockgate_node::reply::{CallResult, LockReply, array, bulk, integer};
 use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_store::{HeldLock, HoldSelection, KeyAccess, LockHolds, LockScanPage, Store, StoreError};
-use lockgate_upstream::call::Caller;
 
 use super::clients::client_fields;
 use super::list_cursors::ListCursors;
@@ -26,6 +25,7 @@ use super::queue_lengths::WaiterCounts;
 use super::queue_lengths::standbys_field;
 use super::waiters::RPC_LIST_ENTRIES_MAX;
 use crate::holders::{HolderLookup, HolderQuery, HolderReport, LockReader, LockState};
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// `LOCK.INFO` names this many owners of a group.
 const LISTED_OWNERS_MAX: usize = 100;
@@ -43,9 +43,9 @@ struct DescribedLock {
 }
 
 impl DescribedLock {
-    async fn read<C: Caller>(
+    async fn read(
         store: &Store,
-        caller: &C,
+        caller: &LinkCaller,
         key: &LockKey,
         (held, owners): LockState,
     ) -> Result<Self, StoreError> {
@@ -67,10 +67,10 @@ impl DescribedLock {
         Ok(DescribedLock { held: lock, owners, group })
     }
 
-    async fn is_held_by<C: Caller>(
+    async fn is_held_by(
         &self,
         (store, reader): (&Store, &LockReader),
-        caller: &C,
+        caller: &LinkCaller,
         key: &LockKey,
         owner: &Arc<[u8]>,
     ) -> Result<bool, StoreError> {
@@ -119,7 +119,7 @@ impl LockListing {
         }
     }
 
-    pub async fn info<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey) -> CallResult {
+    pub async fn info(&self, ctx: &RequestContext, key: LockKey) -> CallResult {
         let state = self.reader.read_lock_state(&ctx.client_link, &key).await;
         let state = if ctx.may_see_data { state? } else { self.hide_data(&key, state).await? };
         self.describe_lock(&ctx.client_link, &key, state).await
@@ -153,7 +153,7 @@ impl LockListing {
     }
 
     /// The reply of `LOCK.INFO`.
-    pub(super) async fn describe_lock<C: Caller>(&self, caller: &C, key: &LockKey, state: LockState) -> CallResult {
+    pub(super) async fn describe_lock(&self, caller: &LinkCaller, key: &LockKey, state: LockState) -> CallResult {
         let lock = DescribedLock::read(&self.store, caller, key, state).await?;
         let queries = [HolderQuery::new(key, lock.held.as_ref())];
         let (((waiters, silent_nodes), mut reports), ()) = join(
@@ -167,7 +167,7 @@ impl LockListing {
         ))
     }
 
-    pub async fn list<C: Caller>(&self, ctx: &RequestContext<C>, args: LockListArgs) -> CallResult {
+    pub async fn list(&self, ctx: &RequestContext, args: LockListArgs) -> CallResult {
         let viewer = Viewer::of_request(ctx);
         let (page, gaps) = self.scanner.read_page(&viewer, ctx.db, &args).await?;
         let next_cursor = page.next_cursor;
@@ -218,9 +218,9 @@ impl LockListing {
     }
 
     /// The keys of `page` that can be locks, and that `OWNER` selects.
-    async fn describe_page<C: Caller>(
+    async fn describe_page(
         &self,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         LockScanPage { mut strings, mut collections, .. }: LockScanPage,
         args: &LockListArgs,
     ) -> Result<Vec<(LockKey, DescribedLock)>, StoreError> {
@@ -252,9 +252,9 @@ impl LockListing {
     }
 
     /// Reads a key that has waiters and is not on the first page. A later page would miss it if it is then between two holders.
-    async fn read_contended<C: Caller>(
+    async fn read_contended(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         key: LockKey,
     ) -> Option<((LockKey, DescribedLock), HolderReport)> {
         let state = read_unless_down(&self.clock, caller, self.reader.read_lock_state(caller, &key)).await.ok()?;

@@ -18,12 +18,12 @@ use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_store::plain::call;
 use lockgate_store::reply::Reply;
 use lockgate_store::{KeyAccess, KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, StoreError, scan_count};
-use lockgate_upstream::call::Caller;
 use parking_lot::Mutex;
 
 use super::known_locks::{KnownLocks, KnownPage, LockDirectory};
 use super::name_access::drop_denied;
 use super::outage::{is_outage, read_unless_down};
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// The upper bits of a cursor whose first page had all known locks. A cursor stays below 2^53, and no server's own has these bits.
 const KNOWN_LOCKS_LISTED: u64 = 0b101_1011 << CURSOR_BITS;
@@ -34,29 +34,29 @@ const RARE_LOCK_RATIO: u64 = 10;
 const KNOWN_LOCKS_KEPT_MS: u64 = 1000;
 
 /// For whom keys are read.
-pub struct Viewer<'a, C> {
-    pub link: &'a C,
+pub struct Viewer<'a> {
+    pub link: &'a LinkCaller,
     /// Lockgate's own link, in the same database.
-    pub service: &'a C,
+    pub service: &'a LinkCaller,
     /// Set for a client, who is shown only the keys that it may read.
-    pub client: Option<&'a RequestContext<C>>,
+    pub client: Option<&'a RequestContext>,
     /// Whether a lock that a node knows is left out if it is denied. Otherwise the list fails.
     pub omits_denied: bool,
 }
 
-impl<'a, C: Caller> Viewer<'a, C> {
+impl<'a> Viewer<'a> {
     /// The admin server's list stands for all locks, so it omits none.
-    pub fn of_request(ctx: &'a RequestContext<C>) -> Self {
+    pub fn of_request(ctx: &'a RequestContext) -> Self {
         let client = ctx.may_see_data.then_some(ctx);
         Viewer { link: &ctx.client_link, service: &ctx.service_link, client, omits_denied: ctx.may_see_data }
     }
 
-    pub fn of_service(service: &'a C) -> Self {
+    pub fn of_service(service: &'a LinkCaller) -> Self {
         Viewer { link: service, service, client: None, omits_denied: true }
     }
 }
 
-impl<C: Caller> KeyAccess for Viewer<'_, C> {
+impl KeyAccess for Viewer<'_> {
     fn drop_denied(&self, keys: Vec<LockKey>) -> LocalBoxFuture<'_, Result<Vec<LockKey>, StoreError>> {
         Box::pin(async move { if let Some(ctx) = self.client { drop_denied(ctx, keys).await } else { Ok(keys) } })
     }
@@ -75,9 +75,9 @@ impl LockScanner {
     }
 
     /// Returns the page, and without a scan also why there can be other locks.
-    pub async fn read_page<C: Caller>(
+    pub async fn read_page(
         &self,
-        viewer: &Viewer<'_, C>,
+        viewer: &Viewer<'_>,
         db: Db,
         args: &LockListArgs,
     ) -> Result<(LockScanPage, Vec<String>), StoreError> {
@@ -88,9 +88,9 @@ impl LockScanner {
         }
     }
 
-    async fn read_known<C: Caller>(
+    async fn read_known(
         &self,
-        viewer: &Viewer<'_, C>,
+        viewer: &Viewer<'_>,
         db: Db,
         args: &LockListArgs,
     ) -> Result<(LockScanPage, Vec<String>), StoreError> {
@@ -127,12 +127,7 @@ impl LockScanner {
         Ok((page, gaps))
     }
 
-    async fn scan<C: Caller>(
-        &self,
-        viewer: &Viewer<'_, C>,
-        db: Db,
-        args: &LockListArgs,
-    ) -> Result<LockScanPage, StoreError> {
+    async fn scan(&self, viewer: &Viewer<'_>, db: Db, args: &LockListArgs) -> Result<LockScanPage, StoreError> {
         let known = self.known_locks(viewer.service, db, args.cursor == 0).await;
         let has_listed_known = args.cursor >> CURSOR_BITS << CURSOR_BITS == KNOWN_LOCKS_LISTED;
         let args = &match has_listed_known {
@@ -190,7 +185,7 @@ impl LockScanner {
         Ok(page)
     }
 
-    async fn known_locks(&self, service: &impl Caller, db: Db, is_first_page: bool) -> Arc<KnownLocks> {
+    async fn known_locks(&self, service: &LinkCaller, db: Db, is_first_page: bool) -> Arc<KnownLocks> {
         let now = self.node.clock.now();
         self.known_by_db.lock().retain(|_, (_, until)| now < *until);
         if let Some((known, _)) = self.known_by_db.lock().get(&db).filter(|_| !is_first_page) {
@@ -203,7 +198,7 @@ impl LockScanner {
     }
 
     /// Drops the locks that a search has found once they are free, before their names can be used for data.
-    async fn forget_ended_finds(&self, service: &impl Caller, db: Db) {
+    async fn forget_ended_finds(&self, service: &LinkCaller, db: Db) {
         let found = self.directory.unlisted.found(db);
         let is_gone = async |key: &LockKey| {
             let reply = read_unless_down(&self.node.clock, service, call(service, &[b"EXISTS", &key.name])).await;

@@ -12,7 +12,7 @@ use lockgate_resp::commands::lock_permissions::ANY_KEY;
 use lockgate_store::StoreError;
 use lockgate_store::plain::call;
 use lockgate_store::reply::Reply;
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 use parking_lot::Mutex;
 
 /// Short, because status commands must answer during an outage too.
@@ -64,11 +64,7 @@ impl NameAccess {
     }
 
     /// Which of `patterns` the caller may see. `patterns` is called only if the caller may not read all keys.
-    pub async fn check<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        patterns: impl FnOnce() -> Vec<Vec<u8>>,
-    ) -> VisibleNames {
+    pub async fn check(&self, ctx: &RequestContext, patterns: impl FnOnce() -> Vec<Vec<u8>>) -> VisibleNames {
         if self.may_read_all(ctx).await {
             return VisibleNames::All;
         }
@@ -82,7 +78,7 @@ impl NameAccess {
         VisibleNames::Only(patterns.into_iter().collect())
     }
 
-    async fn may_read_all<C: Caller>(&self, ctx: &RequestContext<C>) -> bool {
+    async fn may_read_all(&self, ctx: &RequestContext) -> bool {
         // The admin server shows all locks.
         if !ctx.may_see_data {
             return true;
@@ -98,11 +94,7 @@ impl NameAccess {
     }
 
     /// Like [`check_readable`]. `None` if the upstream does not say.
-    async fn probe<'a, C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        names: impl IntoIterator<Item = &'a [u8]>,
-    ) -> Option<Vec<bool>> {
+    async fn probe<'a>(&self, ctx: &RequestContext, names: impl IntoIterator<Item = &'a [u8]>) -> Option<Vec<bool>> {
         tokio::select! {
             biased;
             answer = check_readable(ctx, names) => answer.ok(),
@@ -112,8 +104,8 @@ impl NameAccess {
 }
 
 /// Whether the caller may read each of the keys `names`. Fails if the upstream does not say.
-pub async fn check_readable<'a, C: Caller>(
-    ctx: &RequestContext<C>,
+pub async fn check_readable<'a>(
+    ctx: &RequestContext,
     names: impl IntoIterator<Item = &'a [u8]>,
 ) -> Result<Vec<bool>, StoreError> {
     let names: Vec<&[u8]> = names.into_iter().collect();
@@ -128,7 +120,7 @@ pub async fn check_readable<'a, C: Caller>(
 }
 
 /// Asks any one master without reading the keys, which would put each denial into its `ACL LOG`. `None` if it cannot be asked.
-async fn ask_acl<C: Caller>(ctx: &RequestContext<C>, names: &[&[u8]]) -> Result<Option<Vec<bool>>, StoreError> {
+async fn ask_acl(ctx: &RequestContext, names: &[&[u8]]) -> Result<Option<Vec<bool>>, StoreError> {
     // A user who only looks may not run scripts, so Lockgate asks about it if it can.
     if let Some(user) = ctx.client_link.logged_in_user()
         && unless_refused(call(&ctx.service_link, &[b"EVAL", MAY_DRY_RUN_SCRIPT, b"0"]).await)?
@@ -163,7 +155,7 @@ fn unless_refused<T>(result: Result<T, StoreError>) -> Result<Option<T>, StoreEr
     }
 }
 
-async fn try_read(caller: &impl Caller, key: &[u8]) -> Result<bool, StoreError> {
+async fn try_read(caller: &LinkCaller, key: &[u8]) -> Result<bool, StoreError> {
     // Unlike `EXISTS`, this needs the permission to read the key's value. It returns no more than a byte.
     match call(caller, &[b"GETRANGE", key, b"0", b"0"]).await {
         Err(error) if error.is_permission_denied() => Ok(false),
@@ -173,10 +165,7 @@ async fn try_read(caller: &impl Caller, key: &[u8]) -> Result<bool, StoreError> 
 }
 
 /// Drops those of `keys` whose read the upstream is known to deny. The caller must still expect a denial.
-pub(super) async fn drop_denied<C: Caller>(
-    ctx: &RequestContext<C>,
-    mut keys: Vec<LockKey>,
-) -> Result<Vec<LockKey>, StoreError> {
+pub(super) async fn drop_denied(ctx: &RequestContext, mut keys: Vec<LockKey>) -> Result<Vec<LockKey>, StoreError> {
     keys.retain(|key| ctx.authorizer.can_read_key(&key.name, ctx.db));
     if !keys.is_empty()
         && let Some(verdicts) = ask_acl(ctx, &Vec::from_iter(keys.iter().map(|key| &*key.name))).await?

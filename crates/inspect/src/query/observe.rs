@@ -11,10 +11,10 @@ use lockgate_node::Node;
 use lockgate_node::error::LockError;
 use lockgate_node::reply::{CallResult, LockReply};
 use lockgate_store::{HeldLock, Store, StoreError};
-use lockgate_upstream::call::Caller;
 
 use super::listing::LockListing;
 use crate::holders::LockReader;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// How often a lock is read while its changes are not reported.
 const POLL_INTERVAL_MS: u64 = 250;
@@ -36,7 +36,7 @@ pub struct LockObserver<'a> {
 }
 
 impl LockObserver<'_> {
-    pub async fn run<C: Caller>(self, caller: &C, key: LockKey, seen_fence: i64, wait_ms: u64) -> CallResult {
+    pub async fn run(self, caller: &LinkCaller, key: LockKey, seen_fence: i64, wait_ms: u64) -> CallResult {
         let deadline = self.node.clock.now().plus_ms(self.node.settings.cap_wait_ms(wait_ms));
         let mut observer = None;
         loop {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use lockgate_node::clock::Clock;
 use lockgate_node::reply::{LockReply, array, bulk};
 use lockgate_store::{ErrorKind, StoreError};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// A call to a master that is down would wait for a failover.
 const CLUSTER_READ_TIMEOUT_MS: u64 = 2000;
@@ -19,7 +20,7 @@ pub(super) fn is_outage(error: &StoreError) -> bool {
 
 pub(super) async fn read_unless_down<T>(
     clock: &Clock,
-    caller: &impl Caller,
+    caller: &LinkCaller,
     read: impl Future<Output = Result<T, StoreError>>,
 ) -> Result<T, StoreError> {
     tokio::select! {

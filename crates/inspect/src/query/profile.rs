@@ -10,7 +10,6 @@ use lockgate_node::Node;
 use lockgate_node::peers::{RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, RpcResponses, take_up_to_bytes};
 use lockgate_node::reply::{CallResult, LockReply, array, bulk, integer};
 use lockgate_resp::commands::lock_args::{ProfileArgs, ProfileOrder};
-use lockgate_upstream::call::Caller;
 
 use super::clients::client_fields;
 use super::name_access::check_readable;
@@ -31,7 +30,7 @@ pub struct ProfileQuery<'a> {
 }
 
 impl ProfileQuery<'_> {
-    pub async fn run<C: Caller>(&self, ctx: &RequestContext<C>, args: ProfileArgs) -> CallResult {
+    pub async fn run(&self, ctx: &RequestContext, args: ProfileArgs) -> CallResult {
         let request = RpcRequest::Profile { db: ctx.db };
         let RpcResponses { received: responses, silent_peers: mut missing } = self.node.rpc.query_all(request).await;
         missing.extend(self.node.membership.roster().dead_peers(self.node.clock.now()).map(|(id, _)| id.clone()));

@@ -21,11 +21,11 @@ use lockgate_node::peers::{
 };
 use lockgate_node::reply::{CallResult, LockReply, array, bulk, integer};
 use lockgate_store::StoreError;
-use lockgate_upstream::call::Caller;
 
 use super::clients::client_fields;
 use super::local_waiters::LocalWaiters;
 use crate::holders::{LockAccess, LockReader};
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// Most waiters or queues in one RPC response.
 pub const RPC_LIST_ENTRIES_MAX: usize = 10_000;
@@ -44,7 +44,7 @@ pub struct WaiterCommands {
 
 impl WaiterCommands {
     /// `LOCK.POSITION`: 0 for the holder, the 1-based position for a waiter, or nil.
-    pub async fn queue_position<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, owner: OwnerId) -> CallResult {
+    pub async fn queue_position(&self, ctx: &RequestContext, key: LockKey, owner: OwnerId) -> CallResult {
         if self.is_current_holder(&ctx.client_link, &key, &owner).await? {
             return Ok(LockReply::Integer(0));
         }
@@ -71,12 +71,7 @@ impl WaiterCommands {
     }
 
     /// Whether `owner` holds the lock. A claim (a short reservation for a waiter) does not count.
-    async fn is_current_holder<C: Caller>(
-        &self,
-        caller: &C,
-        key: &LockKey,
-        owner: &OwnerId,
-    ) -> Result<bool, StoreError> {
+    async fn is_current_holder(&self, caller: &LinkCaller, key: &LockKey, owner: &OwnerId) -> Result<bool, StoreError> {
         let held = self.reader.read_hold_of(caller, key, owner).await?;
         Ok(held.is_some_and(|held| {
             !held.is_reserved_for_waiter() && *self.reader.owner_of(key, &held.value) == *owner.as_bytes()
@@ -84,7 +79,7 @@ impl WaiterCommands {
     }
 
     /// `LOCK.CANCEL`: 1 if the owner was waiting on any node, otherwise 0.
-    pub async fn cancel<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, owner: OwnerId) -> CallResult {
+    pub async fn cancel(&self, ctx: &RequestContext, key: LockKey, owner: OwnerId) -> CallResult {
         self.reader.read_lock(&ctx.client_link, &key, LockAccess::Update).await?;
         let mut was_waiting = self.cancel_local_waiter(&key, owner.as_bytes(), || ctx.service_link.clone());
         // The owner may also be waiting on another node.
@@ -103,9 +98,9 @@ impl WaiterCommands {
     }
 
     /// `LOCK.PROMOTE`: the waiter's new position, or nil if the owner is not waiting.
-    pub async fn promote<C: Caller>(
+    pub async fn promote(
         &self,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         key: LockKey,
         owner: OwnerId,
         level: PriorityLevel,
@@ -123,12 +118,7 @@ impl WaiterCommands {
     }
 
     /// `LOCK.QUEUE`: the waiters in grant order, at most `count`, and an entry without an owner for each node that did not answer.
-    pub async fn list_waiters<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: LockKey,
-        count: Option<u64>,
-    ) -> CallResult {
+    pub async fn list_waiters(&self, ctx: &RequestContext, key: LockKey, count: Option<u64>) -> CallResult {
         let held = self.reader.read_lock(&ctx.client_link, &key, LockAccess::Read).await?;
         let count = count.map_or(usize::MAX, |count| usize::try_from(count).unwrap_or(usize::MAX));
         let me = &self.node.membership.local_node().id;
@@ -201,7 +191,7 @@ impl WaiterCommands {
     }
 
     /// Cancels the owner's wait on this node, and returns whether there was one. Calls `service` for an upstream link only if there was.
-    pub fn cancel_local_waiter<C: Caller>(&self, key: &LockKey, owner: &[u8], service: impl FnOnce() -> C) -> bool {
+    pub fn cancel_local_waiter(&self, key: &LockKey, owner: &[u8], service: impl FnOnce() -> LinkCaller) -> bool {
         // Check and cancel atomically, so that a waiter that another worker has just granted is not reported as cancelled.
         let event = Event::Cancel(owner.into());
         let effects = self.wait_queues.dispatch_event_if(
@@ -214,12 +204,12 @@ impl WaiterCommands {
         self.queue_driver.unconfirmed_waiters.cancel(key, owner) || was_queued
     }
 
-    pub fn promote_local_waiter<C: Caller>(
+    pub fn promote_local_waiter(
         &self,
         key: &LockKey,
         owner: &[u8],
         level: PriorityLevel,
-        service: impl FnOnce() -> C,
+        service: impl FnOnce() -> LinkCaller,
     ) -> Option<WaiterRank> {
         self.queued_rank(key, owner)?;
         self.queue_driver.apply_event(key, Event::Promote { owner: owner.into(), level }, &service());

@@ -22,7 +22,7 @@ pub struct ForgetCommand<'a> {
 
 impl ForgetCommand<'_> {
     /// Replies with 0 if the connection's database has no family with exactly this `glob`.
-    pub async fn run<C>(&self, ctx: &RequestContext<C>, glob: &[u8]) -> CallResult {
+    pub async fn run(&self, ctx: &RequestContext, glob: &[u8]) -> CallResult {
         let Adoption { node, detection_table: table, .. } = self.adoption;
         let Node { clock, settings, .. } = &**node;
         let family = LockKey::new(ctx.db, glob);

@@ -14,7 +14,6 @@ use lockgate_locks::logic::queue::{AcquireRequest, AcquireResult, Principal};
 use lockgate_store::plain::call;
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::reply::Reply;
-use lockgate_upstream::call::caller::LinkCaller;
 
 use super::attempt::Attempt;
 
@@ -37,7 +36,7 @@ impl Requester for Uncounted {
 pub(super) struct QueueTurn<'a> {
     /// The attempt on the first key.
     pub attempt: &'a Attempt<'a>,
-    pub ctx: &'a RequestContext<LinkCaller>,
+    pub ctx: &'a RequestContext,
     /// How long the call may wait for the first key that has waiters.
     pub wait_ms: u64,
     pub stop_waiting: &'a StopWaiting,

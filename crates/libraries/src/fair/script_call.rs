@@ -12,8 +12,8 @@ use lockgate_store::probe::ProbeRequest;
 use lockgate_store::recovery::Access;
 use lockgate_store::{StoreError, plain};
 use lockgate_telemetry::events::EventClient;
+use lockgate_upstream::call::CallError;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::call::{CallError, Caller};
 
 use super::attempt::{Attempt, Outcome, READ_INTERVAL_MS};
 use super::delay::Delay;
@@ -146,7 +146,7 @@ impl LockScriptCall {
     /// Returns the reply to the client's `command`, which runs through `caller` if it may.
     pub fn run<'a>(
         &'a self,
-        ctx: &'a RequestContext<LinkCaller>,
+        ctx: &'a RequestContext,
         (command, caller): (&'a [u8], &'a LinkCaller),
         resp: Resp,
         stop_waiting: &'a StopWaiting,
@@ -178,7 +178,7 @@ impl LockScriptCall {
     async fn wait_for_turn<'a>(
         &self,
         attempt: &mut Attempt<'a>,
-        ctx: &RequestContext<LinkCaller>,
+        ctx: &RequestContext,
         stop_waiting: &'a StopWaiting,
     ) -> Option<(RefusalReply, u64)> {
         let delay = Delay::begin(attempt, self.delay_ms, stop_waiting);
@@ -228,7 +228,7 @@ impl LockScriptCall {
     async fn refuse_for_further_keys(
         &self,
         on_first_key: &Attempt<'_>,
-        ctx: &RequestContext<LinkCaller>,
+        ctx: &RequestContext,
     ) -> Option<(RefusalReply, u64)> {
         for key in &self.further_keys {
             let now = self.fair.node.clock.now();
@@ -249,7 +249,7 @@ impl LockScriptCall {
     async fn refuse_for_queued_calls(
         &self,
         attempt: &Attempt<'_>,
-        ctx: &RequestContext<LinkCaller>,
+        ctx: &RequestContext,
         stop_waiting: &StopWaiting,
     ) -> Option<(RefusalReply, u64)> {
         let reply = self.refusal_reply(attempt).filter(|_| self.attempt.has_further_keys)?;
@@ -258,7 +258,7 @@ impl LockScriptCall {
     }
 
     /// Returns `None` if the caller is the holder, or if the key cannot be read. The script then runs, and gives its own error.
-    async fn read_key(&self, attempt: &mut Attempt<'_>, ctx: &RequestContext<LinkCaller>) -> Option<KeyProbe> {
+    async fn read_key(&self, attempt: &mut Attempt<'_>, ctx: &RequestContext) -> Option<KeyProbe> {
         let sent_at = self.fair.node.clock.now();
         let is_first = !attempt.is_retry();
         let pttl: [&[u8]; 2] = [b"PTTL", &attempt.key.name];
@@ -279,7 +279,7 @@ impl LockScriptCall {
         attempt: &mut Attempt<'_>,
         command: &[u8],
         caller: &LinkCaller,
-        ctx: &RequestContext<LinkCaller>,
+        ctx: &RequestContext,
     ) -> Result<Vec<u8>, CallError> {
         let service = &ctx.service_link;
         let waiting_since = tokio::time::Instant::now();

@@ -10,7 +10,6 @@ use lockgate_store::StoreError;
 use lockgate_store::plain::call;
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::reply::Reply;
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use tokio::sync::Notify;
 
@@ -75,7 +74,7 @@ fn has_seen_shard_channel(fair: &FairKeys) -> bool {
 /// Sends `message` to the waiters on `channel`. In cluster mode, Redisson subscribes to the shard channel of that name.
 pub async fn publish_wake_up(
     fair: &FairKeys,
-    caller: &impl Caller,
+    caller: &LinkCaller,
     channel: &[u8],
     message: &[u8],
 ) -> Result<(), StoreError> {
@@ -87,7 +86,7 @@ pub async fn publish_wake_up(
 }
 
 /// The subscribers of each channel, or else of each shard channel. Empty if they cannot be counted.
-async fn count_subscribers(fair: &FairKeys, caller: &impl Caller, channels: Vec<Vec<u8>>) -> Vec<i64> {
+async fn count_subscribers(fair: &FairKeys, caller: &LinkCaller, channels: Vec<Vec<u8>>) -> Vec<i64> {
     let count_with = async |subcommand: &[u8]| {
         let command: Vec<&[u8]> =
             [&b"PUBSUB"[..], subcommand].into_iter().chain(channels.iter().map(Vec::as_slice)).collect();

@@ -8,7 +8,6 @@ use lockgate_core::locks::rank::QueuePosition;
 use lockgate_locks::call::{Requester, StopWaiting, WaitContext};
 use lockgate_locks::logic::queue::{AcquireRequest, Principal};
 use lockgate_node::error::LockError;
-use lockgate_upstream::call::Caller;
 
 use super::request::SetNxResult;
 use super::runner::{SetNxCall, build_request};
@@ -28,7 +27,7 @@ impl Requester for DelayedRetry<'_> {
     }
 }
 
-impl<'a, C: Caller> SetNxCall<'a, C> {
+impl<'a> SetNxCall<'a> {
     pub(super) async fn run_in_turn(&self, contender: Contender, requester: &dyn Requester) -> SetNxResult {
         let clock = &self.runner.node.clock;
         let never = StopWaiting::default();
@@ -99,7 +98,7 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
         &'b self,
         requester: &'b dyn Requester,
         stop_waiting: Option<&'b StopWaiting>,
-    ) -> WaitContext<'b, C> {
+    ) -> WaitContext<'b> {
         WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting }
     }
 

@@ -15,7 +15,6 @@ use lockgate_node::reply::{CallResult, LockReply, bulk};
 use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::recovery::Replacement;
-use lockgate_upstream::call::Caller;
 
 use super::runner::SetNxCall;
 
@@ -23,7 +22,7 @@ use super::runner::SetNxCall;
 const ATTEMPTS_MAX: usize = 8;
 const OWNER_BYTES_IN_ERROR_MAX: usize = 256;
 
-impl<C: Caller> SetNxCall<'_, C> {
+impl SetNxCall<'_> {
     pub async fn run_plain_set(&self, stage: CallStage, requester: &dyn Requester) -> CallResult {
         let tracker = self.track();
         let (outcome, answer) = match self.take_or_replace(stage, requester).await {

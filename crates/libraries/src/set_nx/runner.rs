@@ -30,7 +30,6 @@ use lockgate_node::settings::{LeaseLimit, LimitSetting, LockKeyRule};
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::{ScriptReply, StoreError, plain};
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::is_max_clients_error;
 
 use super::request::{FairRole, SetNxRequest, SetNxResult};
@@ -179,9 +178,9 @@ pub fn begin(
 
 /// Handles the reply to the attempt that [`begin`] returned. Returns the key and the answer, or what the call needs in order to go on.
 #[inline(always)]
-pub fn finish<C: Caller>(
+pub fn finish(
     runner: &SetNxRunner,
-    ctx: &RequestContext<C>,
+    ctx: &RequestContext,
     attempt: Attempt,
     set_nx: &SetNxRequest,
     reply: Result<ScriptReply, StoreError>,
@@ -214,15 +213,15 @@ pub fn finish<C: Caller>(
     ControlFlow::Continue(Box::new(FirstAttempt { attempt, result }))
 }
 
-pub struct SetNxCall<'a, C> {
+pub struct SetNxCall<'a> {
     pub runner: &'a SetNxRunner,
-    pub ctx: &'a RequestContext<C>,
+    pub ctx: &'a RequestContext,
     pub key: &'a LockKey,
     pub set_nx: &'a SetNxRequest,
     pub arrived_at: MonotonicTime,
 }
 
-impl<C: Caller> SetNxCall<'_, C> {
+impl SetNxCall<'_> {
     /// Runs the `SET NX` to completion, continuing from `stage`.
     pub async fn run(&self, stage: CallStage, requester: &dyn Requester) -> SetNxResult {
         let runner = self.runner;
@@ -349,11 +348,11 @@ impl<C: Caller> SetNxCall<'_, C> {
         }
     }
 
-    pub(super) async fn enter_queue(&self, may_queue: bool, wait: &WaitContext<'_, C>) -> SetNxResult {
+    pub(super) async fn enter_queue(&self, may_queue: bool, wait: &WaitContext<'_>) -> SetNxResult {
         self.run_request(build_request(self.runner, self.key, self.set_nx, may_queue), wait).await
     }
 
-    pub(super) async fn run_request(&self, request: AcquireRequest, wait: &WaitContext<'_, C>) -> SetNxResult {
+    pub(super) async fn run_request(&self, request: AcquireRequest, wait: &WaitContext<'_>) -> SetNxResult {
         let SetNxCall { runner, ctx, key, .. } = *self;
         let _limit_guard = runner.admission.reserve_lock_quota(ctx, slice::from_ref(key)).await?;
         let answer = wait_in_queue(&runner.waiters, key, request, wait).await;

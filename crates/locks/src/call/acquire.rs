@@ -16,7 +16,6 @@ use lockgate_node::settings::LockKeyRule;
 use lockgate_resp::commands::lock_args::{AcquireArgs, LockConnectionBinding};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::{ScriptReply, StoreError};
-use lockgate_upstream::call::Caller;
 
 use super::admission::Admission;
 use super::attempt::Attempt;
@@ -93,9 +92,9 @@ pub fn begin(
 
 /// Handles the reply to the attempt that [`begin`] returned. Returns the answer, or what the call needs in order to go on.
 #[inline(always)]
-pub fn finish<C: Caller>(
+pub fn finish(
     acquirer: &Arc<Acquirer>,
-    ctx: &RequestContext<C>,
+    ctx: &RequestContext,
     attempt: Attempt,
     args: AcquireArgs,
     rule_pattern: Option<Arc<str>>,
@@ -118,15 +117,15 @@ pub fn finish<C: Caller>(
     ControlFlow::Break(result)
 }
 
-pub struct AcquireCall<'a, C> {
+pub struct AcquireCall<'a> {
     pub acquirer: &'a Arc<Acquirer>,
-    pub ctx: &'a RequestContext<C>,
+    pub ctx: &'a RequestContext,
     pub key: &'a LockKey,
     pub args: &'a AcquireArgs,
     pub arrived_at: MonotonicTime,
 }
 
-impl<C: Caller> AcquireCall<'_, C> {
+impl AcquireCall<'_> {
     /// Runs the `LOCK.ACQUIRE` to completion, continuing from `stage`.
     pub async fn run(&self, stage: CallStage, requester: &dyn Requester) -> CallResult {
         let result = match stage {
@@ -207,7 +206,7 @@ impl<C: Caller> AcquireCall<'_, C> {
     }
 
     /// Adds the call to its queue, unless its first attempt has put it there.
-    pub(super) async fn enter_queue(&self, stage: CallStage) -> Result<Waiter<C>, LockError> {
+    pub(super) async fn enter_queue(&self, stage: CallStage) -> Result<Waiter, LockError> {
         let AcquireCall { acquirer, ctx, key, args, .. } = *self;
         let connection = if args.is_async { NO_CONNECTION } else { ctx.session_id };
         match stage {
@@ -372,9 +371,9 @@ fn build_request(
 }
 
 /// Shortens the new lease of a reacquired lock, so that the total hold time does not exceed `max_hold`. Returns the lease if it is shorter.
-pub async fn enforce_max_hold<C: Caller>(
+pub async fn enforce_max_hold(
     acquirer: &Acquirer,
-    ctx: &RequestContext<C>,
+    ctx: &RequestContext,
     key: &LockKey,
     owner: &OwnerId,
     lease_ms: u64,

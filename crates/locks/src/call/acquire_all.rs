@@ -25,7 +25,6 @@ use lockgate_node::tasks::DetachOnDrop;
 use lockgate_resp::commands::lock_args::{AcquireAllArgs, AcquireArgs, LockConnectionBinding};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::{AcquireAllAttempt, AcquireAllReply, AcquiredLock, StoreError};
-use lockgate_upstream::call::Caller;
 
 use super::acquire::{AcquireCall, Acquirer, enforce_max_hold};
 use super::requester::Requester;
@@ -39,6 +38,7 @@ use crate::holds::LeaseOutcome;
 use crate::logic::queue::{AcquireResult, Event};
 use crate::renewal::InitialLease;
 use crate::value::parse_holder;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// The lease of the short hold that a call keeps on one key while it tries to get the others, in ms.
 const PROVISIONAL_LEASE_MS: u64 = 2000;
@@ -51,9 +51,9 @@ const MAX_LOST_REPLY_ATTEMPTS: u32 = 2;
 
 type AcquireAllResult = Result<AcquireAllReply, StoreError>;
 
-pub async fn acquire_all<C: Caller>(
+pub async fn acquire_all(
     acquirer: &Arc<Acquirer>,
-    ctx: &RequestContext<C>,
+    ctx: &RequestContext,
     args: AcquireAllArgs,
     requester: &dyn Requester,
 ) -> CallResult {
@@ -90,10 +90,10 @@ pub async fn acquire_all<C: Caller>(
 }
 
 /// A `LOCK.ACQUIREALL` in progress. Dropping it undoes any grants whose reply was lost.
-struct AcquireAllCall<'a, C: Caller> {
-    ctx: &'a RequestContext<C>,
+struct AcquireAllCall<'a> {
+    ctx: &'a RequestContext,
     requester: &'a dyn Requester,
-    attempts: Rc<AcquireAllAttempts<C>>,
+    attempts: Rc<AcquireAllAttempts>,
     /// For each of the sorted keys, its index in the command.
     original_key_indexes: Vec<usize>,
     id: CallId,
@@ -101,17 +101,17 @@ struct AcquireAllCall<'a, C: Caller> {
     may_hold_locks: bool,
 }
 
-impl<C: Caller> Drop for AcquireAllCall<'_, C> {
+impl Drop for AcquireAllCall<'_> {
     fn drop(&mut self) {
         self.attempts.is_abandoned.set(true);
         self.undo_lost_attempt();
     }
 }
 
-impl<'a, C: Caller> AcquireAllCall<'a, C> {
+impl<'a> AcquireAllCall<'a> {
     fn new(
         acquirer: &Arc<Acquirer>,
-        ctx: &'a RequestContext<C>,
+        ctx: &'a RequestContext,
         requester: &'a dyn Requester,
         keys: &[LockKey],
         args: &AcquireAllArgs,
@@ -138,7 +138,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
         let Node { clock, settings, tasks, .. } = &*attempts.acquirer.node;
         let wait_ms = settings.cap_wait_ms(attempts.args.wait_ms);
         let deadline = (wait_ms > 0).then(|| clock.now().plus_ms(wait_ms));
-        let mut provisional: Option<ProvisionalHold<C>> = None;
+        let mut provisional: Option<ProvisionalHold> = None;
         let mut failures = 0;
         let mut pauses = 0;
         let running = RunningCall::default();
@@ -211,7 +211,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
             return Some(index);
         }
         for (index, key) in keys.iter().enumerate().filter(|(_, key)| store.freezes().is_frozen(key)) {
-            let held = Box::pin(store.read_holder(link, key, true)).await.ok().flatten();
+            let held = store.read_holder(link, key, true).await.ok().flatten();
             if !matches!(held.and_then(|held| parse_holder(&held.value)), Some(HeldBy::Owner { owner, .. }) if owner == args.owner)
             {
                 return Some(index);
@@ -294,7 +294,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
 
     /// Waits in the queue of `key` for a short, provisional hold on it. Returns `Ok(None)` if the owner already holds the key through
     /// another call. `Err` carries the final reply of the whole `LOCK.ACQUIREALL`.
-    async fn acquire_provisional(&self, key: &LockKey, wait_ms: u64) -> Result<Option<ProvisionalHold<C>>, CallResult> {
+    async fn acquire_provisional(&self, key: &LockKey, wait_ms: u64) -> Result<Option<ProvisionalHold>, CallResult> {
         let AcquireAllAttempts { acquirer, args: all, .. } = &*self.attempts;
         let ctx = self.ctx;
         let owner = all.owner.clone();
@@ -340,15 +340,15 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
 }
 
 /// A short hold on the key that blocked a `LOCK.ACQUIREALL`. Dropping it hands the key to the next waiter.
-struct ProvisionalHold<C: Caller> {
-    attempts: Rc<AcquireAllAttempts<C>>,
+struct ProvisionalHold {
+    attempts: Rc<AcquireAllAttempts>,
     key: LockKey,
     value: Arc<[u8]>,
     acquired_at: MonotonicTime,
     skip_undo_on_drop: bool,
 }
 
-impl<C: Caller> Drop for ProvisionalHold<C> {
+impl Drop for ProvisionalHold {
     fn drop(&mut self) {
         if !self.skip_undo_on_drop {
             let AcquireAllAttempts { acquirer, service_caller, .. } = &*self.attempts;
@@ -374,9 +374,9 @@ impl ProvisionalLockValues {
 }
 
 /// Sends the scripts of one `LOCK.ACQUIREALL` and undoes their grants. It is shared with tasks that can outlive the call.
-struct AcquireAllAttempts<C> {
+struct AcquireAllAttempts {
     acquirer: Arc<Acquirer>,
-    service_caller: C,
+    service_caller: LinkCaller,
     args: AcquireAllArgs,
     /// The keys, sorted by name so that all calls acquire them in the same order.
     keys: Vec<LockKey>,
@@ -386,9 +386,9 @@ struct AcquireAllAttempts<C> {
     provisional_values: ProvisionalLockValues,
 }
 
-impl<C: Caller> AcquireAllAttempts<C> {
+impl AcquireAllAttempts {
     /// Sends one acquire attempt. The future must run to completion: if the call is dropped meanwhile, it undoes the grants.
-    async fn send(self: Rc<Self>, caller: C, call_id: CallId) -> AcquireAllResult {
+    async fn send(self: Rc<Self>, caller: LinkCaller, call_id: CallId) -> AcquireAllResult {
         let owner = self.args.owner.as_bytes();
         let priority = self.args.priority.unwrap_or_default();
         let lease_ms = self.lease_ms;
@@ -417,7 +417,7 @@ impl<C: Caller> AcquireAllAttempts<C> {
 
     /// Acquires all keys or none. Keys in different cluster slots cannot share a script, so they take two rounds. The first round gets
     /// short provisional holds, slot by slot in key order. The second turns those into real holds.
-    async fn acquire_in_key_order(&self, caller: &C, attempt: &AcquireAllAttempt<'_>) -> AcquireAllResult {
+    async fn acquire_in_key_order(&self, caller: &LinkCaller, attempt: &AcquireAllAttempt<'_>) -> AcquireAllResult {
         let Node { settings, store, .. } = &*self.acquirer.node;
         let keys = &self.keys;
         let mut groups = store.group_by_slot(keys);
@@ -433,7 +433,7 @@ impl<C: Caller> AcquireAllAttempts<C> {
                 let group: Vec<LockKey> = indexes.iter().map(|index| keys[*index].clone()).collect();
                 let outcome = match is_last_pass {
                     false => {
-                        store.acquire_provisionally(caller, &group, attempt, |key| settings.is_rule_key(key)).await
+                        store.acquire_provisionally(caller, &group, attempt, &|key| settings.is_rule_key(key)).await
                     }
                     true => self.acquire_slot_keys(caller, &group, attempt).await,
                 };
@@ -468,7 +468,7 @@ impl<C: Caller> AcquireAllAttempts<C> {
     /// Acquires the keys of one cluster slot. Keys that the owner already holds get a new lease, so their renewal is rescheduled.
     async fn acquire_slot_keys(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         keys: &[LockKey],
         attempt: &AcquireAllAttempt<'_>,
     ) -> AcquireAllResult {
@@ -477,7 +477,7 @@ impl<C: Caller> AcquireAllAttempts<C> {
         let renewed = keys.iter().filter(|key| keepalives.is_renewed(key, attempt.owner));
         let extensions: Vec<_> =
             renewed.map(|key| keepalives.begin_extension(key, attempt.owner, self.lease_ms, || clock.now())).collect();
-        let taken = store.acquire_all(caller, keys, attempt, |key| settings.is_rule_key(key)).await;
+        let taken = store.acquire_all(caller, keys, attempt, &|key| settings.is_rule_key(key)).await;
         let outcome = LeaseOutcome::of(&taken, |taken| matches!(taken, AcquireAllReply::Granted(_)))
             .or_unconfirmed(self.needs_confirmation());
         extensions.into_iter().for_each(|extension| extension.finish(outcome));

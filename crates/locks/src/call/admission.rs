@@ -16,7 +16,6 @@ use lockgate_node::reply::CallResult;
 use lockgate_node::settings::{LockSettings, MasterMode, UserLimitGuard};
 use lockgate_resp::commands::lock_args::{LockArgLimits, LockCommand, LockConnectionBinding};
 use lockgate_store::{Store, companion};
-use lockgate_upstream::call::Caller;
 
 use crate::context::RequestContext;
 use crate::events::{Event, EventStream};
@@ -112,7 +111,7 @@ impl Admission {
     }
 
     /// Counts `keys` against the user's `max_locks` across all nodes.
-    pub async fn reserve_lock_quota<C: Caller>(&self, ctx: &RequestContext<C>, keys: &[LockKey]) -> QuotaReservation {
+    pub async fn reserve_lock_quota(&self, ctx: &RequestContext, keys: &[LockKey]) -> QuotaReservation {
         // Boxed, because few users have a lock limit, and this future would otherwise enlarge every waiting call.
         match self.node.settings.user_limits.has_lock_limit(&ctx.user) {
             true => Box::pin(self.reserve_within_quota(ctx, keys)).await,
@@ -121,7 +120,7 @@ impl Admission {
     }
 
     /// Reserves `keys` within the user's `max_locks`. At the limit, first re-reads the user's locks, because many may have ended unnoticed.
-    async fn reserve_within_quota<C: Caller>(&self, ctx: &RequestContext<C>, keys: &[LockKey]) -> QuotaReservation {
+    async fn reserve_within_quota(&self, ctx: &RequestContext, keys: &[LockKey]) -> QuotaReservation {
         let index = self.holds.by_user();
         let user = &ctx.user;
         let Some((max, usage)) = self.node.settings.user_limits.lock_quota(user) else { return Ok(None) };
@@ -149,7 +148,7 @@ impl Admission {
     }
 
     /// Emits the events if `result` says that the user was denied a command.
-    pub fn record_denial<C>(&self, ctx: &RequestContext<C>, key: Option<&LockKey>, result: &CallResult) {
+    pub fn record_denial(&self, ctx: &RequestContext, key: Option<&LockKey>, result: &CallResult) {
         let Err(error) = result else { return };
         if error.kind() == ErrorKind::Permission {
             self.stream.emit(Event::PermissionLacked, self.node.clock.now());
@@ -183,7 +182,7 @@ pub(super) fn ensure_within_limit(
 }
 
 /// Returns those of `holds` that have ended. Holds in other databases cannot be read, and count as held.
-async fn find_ended_holds<C: Caller>(store: &Store, ctx: &RequestContext<C>, holds: Vec<Hold>) -> Vec<Hold> {
+async fn find_ended_holds(store: &Store, ctx: &RequestContext, holds: Vec<Hold>) -> Vec<Hold> {
     let reads = holds.into_iter().filter(|hold| hold.key.db == ctx.db).map(|hold| async move {
         let held = store.read_holder(&ctx.service_link, &hold.key, true).await;
         let is_held = match held {

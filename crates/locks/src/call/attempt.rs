@@ -11,7 +11,8 @@ use lockgate_store::{
     AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, ScriptContext, ScriptReply, Store, StoreError,
 };
 use lockgate_telemetry::events::EventClient;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 
 use crate::events::{CallTracker, EventStream, TrackedCall};
 use crate::holds::Holds;
@@ -129,14 +130,14 @@ impl Attempt {
 
     /// Passes the reply to the key's queue, and returns what the call must do next.
     #[inline(always)]
-    pub fn finish<C: Caller>(
+    pub fn finish(
         &self,
         store: &Store,
         wait_queues: &WaitQueues,
         queue_driver: &Arc<QueueDriver>,
         clock: &Clock,
         reply: Result<AcquireScriptReply, StoreError>,
-        service: &C,
+        service: &LinkCaller,
     ) -> AttemptResult {
         let key = &self.key;
         let call = self.args.call;

@@ -12,7 +12,6 @@ use lockgate_node::error::{LockError, Unconfirmed, UnconfirmedChange};
 use lockgate_node::peers::{RPC_TIMEOUT, RpcRequest};
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventClient;
-use lockgate_upstream::call::Caller;
 
 use super::unreported::{GrantOrigin, Outcome, UnreportedGrants};
 use crate::confirmation::{LeaseConfirmation, WrittenLease};
@@ -20,6 +19,7 @@ use crate::deadlock::DeadlockDetector;
 use crate::events::{GrantKind, Granted, HoldChange};
 use crate::holds::Holds;
 use crate::queue_driver::QueueDriver;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// How long to keep trying to undo a grant while the upstream is unavailable, in ms.
 const GRANT_UNDO_TIMEOUT_MS: u64 = 60_000;
@@ -33,17 +33,17 @@ const RENEWED_AFTER_MS: u64 = 50;
 const OBSERVED_GRANT_ATTEMPTS: u32 = 4;
 
 /// A grant that is waiting for replicas or peers. Dropping it undoes the grant, unless a client has already received its fence.
-pub struct PendingGrant<'a, C: Caller> {
+pub struct PendingGrant<'a> {
     grants: &'a Arc<GrantRecorder>,
     key: &'a LockKey,
     grant: &'a Grant,
     value_spec: &'a ValueSpec,
-    service_caller: &'a C,
+    service_caller: &'a LinkCaller,
     granted_at: MonotonicTime,
     is_unreported: bool,
 }
 
-impl<C: Caller> PendingGrant<'_, C> {
+impl PendingGrant<'_> {
     fn hold_key(&self) -> Cow<'_, LockKey> {
         self.key.for_mode(self.value_spec.mode(), self.value_spec.display_owner())
     }
@@ -112,7 +112,7 @@ impl<C: Caller> PendingGrant<'_, C> {
     }
 }
 
-impl<C: Caller> Drop for PendingGrant<'_, C> {
+impl Drop for PendingGrant<'_> {
     fn drop(&mut self) {
         let PendingGrant { grants, key, grant, value_spec, service_caller, granted_at, is_unreported: true } = *self
         else {
@@ -141,7 +141,7 @@ async fn undo_set_nx(
     value: Arc<[u8]>,
     lease: SetNxExpiry,
     since: MonotonicTime,
-    service: impl Caller,
+    service: LinkCaller,
 ) {
     let Node { clock, settings, store, .. } = &*grants.node;
     let until = clock.now().plus_ms(GRANT_UNDO_TIMEOUT_MS);
@@ -202,13 +202,13 @@ impl GrantRecorder {
     }
 
     /// Starts the confirmation of `grant`. The result must be committed before the grant is reported.
-    pub fn begin_confirmation<'a, C: Caller>(
+    pub fn begin_confirmation<'a>(
         self: &'a Arc<Self>,
         key: &'a LockKey,
         (grant, origin): (&'a Grant, GrantOrigin<'_>),
         value_spec: &'a ValueSpec,
-        service_caller: &'a C,
-    ) -> PendingGrant<'a, C> {
+        service_caller: &'a LinkCaller,
+    ) -> PendingGrant<'a> {
         let is_set_nx = matches!(value_spec, ValueSpec::SetNx { .. });
         let is_unreported = is_set_nx
             || self.unreported.register(&key.for_mode(value_spec.mode(), value_spec.display_owner()), grant, origin);
@@ -224,7 +224,7 @@ impl GrantRecorder {
         key: &LockKey,
         grant: &Grant,
         value_spec: &ValueSpec,
-        service: &impl Caller,
+        service: &LinkCaller,
     ) -> ObservedGrant {
         let store = &self.node.store;
         let leases = store.leases();

@@ -19,7 +19,8 @@ use lockgate_store::{
     BatchOperation, BatchScriptCall, HolderOutcome, ReleaseScriptReply, ScriptContext, ScriptReply, StoreError,
 };
 use lockgate_telemetry::events::EventClient;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 
 use super::admission::Admission;
 use crate::context::RequestContext;
@@ -74,7 +75,7 @@ impl Release {
     }
 
     /// Announces the release to the key's queue, if it has one, and offers the lock to its best waiters.
-    pub fn offer_to_waiters<C: Caller>(&mut self, wait_queues: &WaitQueues, queues: &Arc<QueueDriver>, service: &C) {
+    pub fn offer_to_waiters(&mut self, wait_queues: &WaitQueues, queues: &Arc<QueueDriver>, service: &LinkCaller) {
         let event = Event::Release { owner: self.owner.clone() };
         let Some(mut effects) = wait_queues.dispatch_event(&self.key, event, None, self.grant_input.sent_at) else {
             return;
@@ -105,10 +106,10 @@ impl Release {
     }
 
     /// Handles the reply to a `LOCK.RELEASE`.
-    pub fn finish<C: Caller>(
+    pub fn finish(
         &self,
         releaser: &Releaser,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         reply: Result<ScriptReply, StoreError>,
     ) -> CallResult {
         let ended = self.on_reply(releaser, ctx.client_identity(), reply, &ctx.service_link);
@@ -118,12 +119,12 @@ impl Release {
     }
 
     #[inline]
-    fn on_reply<C: Caller>(
+    fn on_reply(
         &self,
         releaser: &Releaser,
         client: &EventClient,
         reply: Result<ScriptReply, StoreError>,
-        service: &C,
+        service: &LinkCaller,
     ) -> ReleaseResult {
         let Releaser { node, wait_queues, .. } = releaser;
         let Node { clock, store, .. } = &**node;
@@ -145,9 +146,9 @@ impl Release {
 }
 
 /// Stops renewing a released lock, and builds the reply.
-fn release_reply<C>(
+fn release_reply(
     releaser: &Releaser,
-    ctx: &RequestContext<C>,
+    ctx: &RequestContext,
     key: &LockKey,
     owner: Option<&OwnerId>,
     ended: ReleaseResult,
@@ -169,9 +170,9 @@ fn release_reply<C>(
 }
 
 /// `LOCK.RELEASEALL`: returns the number of locks released, or the first error. An error does not stop the other releases.
-pub async fn release_all<C: Caller>(
+pub async fn release_all(
     releaser: &Arc<Releaser>,
-    ctx: &RequestContext<C>,
+    ctx: &RequestContext,
     keys: Vec<LockKey>,
     owner: OwnerId,
 ) -> CallResult {
@@ -187,9 +188,9 @@ pub async fn release_all<C: Caller>(
 }
 
 /// Sends a release as a batch of one. If `owner` is `None`, it releases the lock whoever holds it, and returns the removed value.
-pub fn end_hold<C: Caller>(
+pub fn end_hold(
     releaser: &Arc<Releaser>,
-    ctx: &RequestContext<C>,
+    ctx: &RequestContext,
     key: LockKey,
     owner: Option<OwnerId>,
 ) -> DetachOnDrop<ReleaseResult> {
@@ -197,9 +198,9 @@ pub fn end_hold<C: Caller>(
 }
 
 /// Like [`end_hold`] without an owner, but ends only the hold that had `value`.
-pub fn force_hold<C: Caller>(
+pub fn force_hold(
     releaser: &Arc<Releaser>,
-    ctx: &RequestContext<C>,
+    ctx: &RequestContext,
     key: LockKey,
     value: Arc<[u8]>,
 ) -> DetachOnDrop<ReleaseResult> {
@@ -207,11 +208,7 @@ pub fn force_hold<C: Caller>(
     send_release(releaser, ctx, Release { forced_value: Some(value), ..release })
 }
 
-fn send_release<C: Caller>(
-    releaser: &Arc<Releaser>,
-    ctx: &RequestContext<C>,
-    mut release: Release,
-) -> DetachOnDrop<ReleaseResult> {
+fn send_release(releaser: &Arc<Releaser>, ctx: &RequestContext, mut release: Release) -> DetachOnDrop<ReleaseResult> {
     let Releaser { node, wait_queues, .. } = &**releaser;
     let Node { tasks, .. } = &**node;
     release.offer_to_waiters(wait_queues, &releaser.queue_driver, &ctx.service_link);
@@ -241,7 +238,7 @@ pub struct SentRelease<'a> {
 
 impl SentRelease<'_> {
     /// Handles the outcome of the release script, and tells the peers.
-    pub fn on_result<C: Caller>(&self, freed: Result<ReleaseScriptReply, StoreError>, service: &C) -> ReleaseResult {
+    pub fn on_result(&self, freed: Result<ReleaseScriptReply, StoreError>, service: &LinkCaller) -> ReleaseResult {
         let SentRelease { releaser, key, owner, fence, grant_input, .. } = *self;
 
         if let Ok(freed) = &freed {

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 use tokio::time::Instant;
 
 /// Exists until its call is answered or dropped. The call's attempts run in tasks that can outlive it.
@@ -11,7 +11,7 @@ pub struct RunningCall(Rc<()>);
 
 impl RunningCall {
     /// Returns a caller whose calls also count as abandoned once this one has ended. `deadline` is the end of its `WAIT`.
-    pub fn bind<C: Caller>(&self, caller: &C, deadline: Option<Instant>) -> C {
+    pub fn bind(&self, caller: &LinkCaller, deadline: Option<Instant>) -> LinkCaller {
         let running = Rc::downgrade(&self.0);
         let client = caller.clone();
         caller

@@ -12,7 +12,8 @@ use lockgate_node::reply::{CallResult, LockReply, array, integer};
 use lockgate_node::tasks::DetachOnDrop;
 use lockgate_resp::commands::lock_args::{ExtendArgs, LockTransferArgs};
 use lockgate_store::{ExtendLeaseInput, HolderOutcome, Store, StoreError, TransferRequest, TransferredLock};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 
 use super::admission::ensure_within_limit;
 use super::grants::GrantRecorder;
@@ -50,9 +51,9 @@ pub struct Updater {
 }
 
 impl Updater {
-    pub async fn extend<C: Caller>(
+    pub async fn extend(
         self: &Arc<Self>,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         ExtendArgs { key, owner, ttl_ms, fence, reports_ttl, is_exempt }: ExtendArgs,
     ) -> CallResult {
         let key = LockKey::from_shared_name(ctx.db, key);
@@ -68,9 +69,9 @@ impl Updater {
     }
 
     /// Returns the new lease, or `None` if the owner does not hold the lock.
-    async fn extend_hold<C: Caller>(
+    async fn extend_hold(
         self: &Arc<Self>,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         key: LockKey,
         owner: OwnerId,
         (ttl_ms, above_limit): (u64, AboveLimit),
@@ -143,7 +144,7 @@ impl Updater {
     }
 
     /// The fence of the owner's hold, if this connection was answered with it. The grant of an `ASYNC` call may still be unread.
-    fn delivered_fence<C: Caller>(&self, ctx: &RequestContext<C>, key: &LockKey, owner: &OwnerId) -> Option<Fence> {
+    fn delivered_fence(&self, ctx: &RequestContext, key: &LockKey, owner: &OwnerId) -> Option<Fence> {
         let holds = self.holds.table();
         let hold = holds.open_hold(key).or_else(|| holds.open_hold(&key.for_holder(owner.as_bytes())))?;
         hold.id.fence().filter(|_| hold.client.session_id == ctx.session_id && !ctx.keepalives.is_polled())
@@ -151,9 +152,9 @@ impl Updater {
 
     /// `LOCK.ACQUIRE … FENCE n KEEPALIVE`: a holder moves its lock to a new connection, usually on another node. This extends the hold and
     /// returns its grant. A plain repeat would take a lock that was lost meanwhile, and could get a new fence after a failover.
-    pub async fn resume_hold<C: Caller>(
+    pub async fn resume_hold(
         self: &Arc<Self>,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         key: &LockKey,
         owner: &OwnerId,
         fence: Fence,
@@ -183,9 +184,9 @@ impl Updater {
     }
 
     /// Reads the holder of `key`, or the hold of `owner` if it has several.
-    async fn read_hold_of<C: Caller>(
+    async fn read_hold_of(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         key: &LockKey,
         owner: &OwnerId,
     ) -> Result<Option<lockgate_store::HeldLock>, lockgate_store::StoreError> {
@@ -201,7 +202,7 @@ impl Updater {
         }
     }
 
-    pub async fn transfer<C: Caller>(self: &Arc<Self>, ctx: &RequestContext<C>, args: LockTransferArgs) -> CallResult {
+    pub async fn transfer(self: &Arc<Self>, ctx: &RequestContext, args: LockTransferArgs) -> CallResult {
         let key = LockKey::from_shared_name(ctx.db, args.key.clone());
         let from = args.from_owner.clone();
         let to = args.to_owner.clone();
@@ -251,9 +252,9 @@ impl Updater {
     }
 
     /// A transfer without a `TTL` keeps the lease. That of a `SET NX` has no limit, so it could outlast the guard of `failover.strict`.
-    async fn ensure_kept_lease_is_guarded<C: Caller>(
+    async fn ensure_kept_lease_is_guarded(
         &self,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         key: &LockKey,
         owner: &OwnerId,
     ) -> Result<(), LockError> {
@@ -265,9 +266,9 @@ impl Updater {
         }
     }
 
-    fn send_transfer<C: Caller>(
+    fn send_transfer(
         self: &Arc<Self>,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         key: LockKey,
         LockTransferArgs { from_owner, to_owner, fence, ttl_ms, .. }: LockTransferArgs,
     ) -> DetachOnDrop<Result<Option<TransferredLock>, StoreError>> {
@@ -301,9 +302,9 @@ impl Updater {
 }
 
 /// After a lost reply, reads the key to see whether `transfer` took effect. `None` means that the outcome is unknown.
-async fn verify_lost_transfer<C: Caller>(
+async fn verify_lost_transfer(
     store: &Store,
-    caller: &C,
+    caller: &LinkCaller,
     key: &LockKey,
     transfer: &TransferRequest<'_>,
 ) -> Option<TransferredLock> {

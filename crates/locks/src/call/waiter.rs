@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{LocalBoxFuture, OptionFuture};
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{Grant, RankInput, ValueSpec};
@@ -18,7 +18,6 @@ use lockgate_node::settings::UserLimitGuard;
 use lockgate_node::tasks::DetachOnDrop;
 use lockgate_resp::commands::lock_args::AcquireArgs;
 use lockgate_store::{AcquireAttempt, AcquireScriptReply, ScriptReply, StoreError};
-use lockgate_upstream::call::Caller;
 
 use super::attempt::{Attempt, AttemptRefusal, AttemptResult};
 use super::grants::{GrantRecorder, ObservedGrant};
@@ -39,6 +38,7 @@ use crate::queue_driver::{QueueDriver, QueuePanicGuard};
 use crate::renewal::{InitialLease, Renewals};
 use crate::wait_queues::WaitQueues;
 use crate::wait_queues::entry::{CallNotification, NextAction, QueueEffects};
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// Takes acquire calls through their wait queues.
 pub struct Waiters {
@@ -58,11 +58,11 @@ pub struct Waiters {
 impl Waiters {
     /// Passes the reply to `attempt` to its queue.
     #[inline(always)]
-    fn finish_attempt<C: Caller>(
+    fn finish_attempt(
         &self,
         attempt: &Attempt,
         reply: Result<AcquireScriptReply, StoreError>,
-        service: &C,
+        service: &LinkCaller,
     ) -> AttemptResult {
         attempt.finish(&self.node.store, &self.wait_queues, &self.queue_driver, &self.node.clock, reply, service)
     }
@@ -72,8 +72,8 @@ impl Waiters {
 pub type WaitResult = Result<Option<AcquireResult>, LockError>;
 
 /// What a call needs from its command and its session while it is in the queue.
-pub struct WaitContext<'a, C> {
-    pub ctx: &'a RequestContext<C>,
+pub struct WaitContext<'a> {
+    pub ctx: &'a RequestContext,
     pub requester: &'a dyn Requester,
     /// The lease of a `LOCK.ACQUIRE`, which may need a renewal before the grant is reported.
     pub lease: Option<&'a InitialLease>,
@@ -81,24 +81,26 @@ pub struct WaitContext<'a, C> {
 }
 
 /// Adds a lock call to the wait queue of `key`, and runs it until it is answered.
-pub async fn wait_in_queue<C: Caller>(
-    waiters: &Arc<Waiters>,
-    key: &LockKey,
+pub fn wait_in_queue<'a>(
+    waiters: &'a Arc<Waiters>,
+    key: &'a LockKey,
     request: AcquireRequest,
-    wait: &WaitContext<'_, C>,
-) -> WaitResult {
-    Waiter::enter(waiters, key, request, wait.ctx, wait.ctx.session_id).wait_for_answer(wait).await
+    wait: &'a WaitContext<'a>,
+) -> LocalBoxFuture<'a, WaitResult> {
+    Box::pin(
+        async move { Waiter::enter(waiters, key, request, wait.ctx, wait.ctx.session_id).wait_for_answer(wait).await },
+    )
 }
 
 /// Passes the `reply` to a call's first attempt to its queue. Returns the answer if the client can have it at once, and otherwise what the
 /// call must do next in [`continue_in_queue`].
 #[inline(always)]
-pub fn finish_first_attempt<C: Caller>(
+pub fn finish_first_attempt(
     waiters: &Waiters,
     attempt: &Attempt,
     reply: Result<ScriptReply, StoreError>,
     lease: Option<&InitialLease>,
-    service: &C,
+    service: &LinkCaller,
 ) -> ControlFlow<AcquireResult, AttemptResult> {
     let _panic_guard = QueuePanicGuard::new(&waiters.wait_queues, &attempt.key, attempt.grant_input.queue_id);
     let reply = attempt.parse_reply(&waiters.node.store, &waiters.node.clock, reply);
@@ -120,11 +122,11 @@ pub fn finish_first_attempt<C: Caller>(
 }
 
 /// Like [`finish_first_attempt`], for a client that has disconnected.
-pub fn abandon_first_attempt<C: Caller>(
+pub fn abandon_first_attempt(
     waiters: &Arc<Waiters>,
     attempt: &Attempt,
     reply: Result<ScriptReply, StoreError>,
-    service: &C,
+    service: &LinkCaller,
 ) {
     let _panic_guard = QueuePanicGuard::new(&waiters.wait_queues, &attempt.key, attempt.grant_input.queue_id);
     // The call leaves its queue before the reply gets there, so that the queue undoes any grant.
@@ -133,20 +135,22 @@ pub fn abandon_first_attempt<C: Caller>(
 }
 
 /// Runs a call that its first attempt did not finish, until it is answered.
-pub async fn continue_in_queue<C: Caller>(
-    waiters: &Arc<Waiters>,
+pub fn continue_in_queue<'a>(
+    waiters: &'a Arc<Waiters>,
     first: Box<FirstAttempt>,
-    wait: &WaitContext<'_, C>,
-) -> WaitResult {
-    Waiter::after_first_attempt(waiters, *first, wait.ctx, wait.ctx.session_id).wait_for_answer(wait).await
+    wait: &'a WaitContext<'a>,
+) -> LocalBoxFuture<'a, WaitResult> {
+    Box::pin(async move {
+        Waiter::after_first_attempt(waiters, *first, wait.ctx, wait.ctx.session_id).wait_for_answer(wait).await
+    })
 }
 
 /// A call's membership in a wait queue. Dropping the guard removes the call, so a disconnected client blocks no other waiter.
-pub struct Waiter<C: Caller> {
+pub struct Waiter {
     waiters: Arc<Waiters>,
     key: LockKey,
     request: AcquireRequest,
-    service_caller: C,
+    service_caller: LinkCaller,
     /// What the queue has told the call to do.
     next_action: Option<NextAction>,
     /// `false` while the call is on the fast path.
@@ -170,7 +174,7 @@ enum GrantConfirmation {
     Requeued(LockError),
 }
 
-impl<C: Caller> Drop for Waiter<C> {
+impl Drop for Waiter {
     fn drop(&mut self) {
         if self.is_suspended {
             return;
@@ -200,9 +204,9 @@ impl<C: Caller> Drop for Waiter<C> {
     }
 }
 
-impl<C: Caller> Waiter<C> {
+impl Waiter {
     /// Creates the guard for a call that has already been added to its wait queue or the fast waiters.
-    fn new(waiters: &Arc<Waiters>, key: &LockKey, request: AcquireRequest, service: &C) -> Self {
+    fn new(waiters: &Arc<Waiters>, key: &LockKey, request: AcquireRequest, service: &LinkCaller) -> Self {
         Waiter {
             waiters: waiters.clone(),
             key: key.clone(),
@@ -223,7 +227,7 @@ impl<C: Caller> Waiter<C> {
         waiters: &Arc<Waiters>,
         key: &LockKey,
         mut request: AcquireRequest,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         connection: u64,
     ) -> Self {
         // If the user has reached `max_waiting`, the call makes one attempt and does not wait.
@@ -253,7 +257,7 @@ impl<C: Caller> Waiter<C> {
     pub fn after_first_attempt(
         waiters: &Arc<Waiters>,
         first: FirstAttempt,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         connection: u64,
     ) -> Self {
         let mut waiter = Waiter::after_attempt(waiters, &first.attempt, &ctx.service_link);
@@ -286,7 +290,7 @@ impl<C: Caller> Waiter<C> {
 
     /// Runs the call for as long as it has something to do. Returns whether its queue has answered it. If not, the queue's next
     /// notification wakes the task that has polled this future last.
-    pub async fn run_until_idle(&mut self, ctx: &RequestContext<C>) -> bool {
+    pub async fn run_until_idle(&mut self, ctx: &RequestContext) -> bool {
         self.next_action = self.run_attempts(ctx, None, true).await.map(NextAction::Answer);
         self.next_action.is_some()
     }
@@ -304,7 +308,7 @@ impl<C: Caller> Waiter<C> {
         suspended: SuspendedWaiter,
         key: &LockKey,
         args: &AcquireArgs,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
     ) -> Self {
         let SuspendedWaiter { call, priority, may_wait, lease_ms, deadline, state } = suspended;
         let request = AcquireRequest {
@@ -332,7 +336,7 @@ impl<C: Caller> Waiter<C> {
     }
 
     /// Creates the guard for a call that began on the fast path.
-    fn after_attempt(waiters: &Arc<Waiters>, attempt: &Attempt, service: &C) -> Self {
+    fn after_attempt(waiters: &Arc<Waiters>, attempt: &Attempt, service: &LinkCaller) -> Self {
         let caller = match &attempt.args.value_spec {
             ValueSpec::Lock { owner, .. } => Principal::Owner(owner.clone()),
             ValueSpec::SetNx { .. } => Principal::Call(attempt.args.call),
@@ -421,7 +425,7 @@ impl<C: Caller> Waiter<C> {
     }
 
     /// Runs the call until it is answered. For a grant, also renews the lease and waits for its confirmation if necessary.
-    pub async fn wait_for_answer(&mut self, wait: &WaitContext<'_, C>) -> WaitResult {
+    pub async fn wait_for_answer(&mut self, wait: &WaitContext<'_>) -> WaitResult {
         self.is_delayed_retry = wait.requester.is_delayed_retry();
         let mut unconfirmed: Option<Box<LockError>> = None;
         loop {
@@ -494,7 +498,7 @@ impl<C: Caller> Waiter<C> {
     }
 
     /// Handles an observed grant that the upstream has not confirmed. Returns the answer, unless the call waits again.
-    fn drop_observed_grant(&mut self, wait: &WaitContext<'_, C>, observed: ObservedGrant) -> Option<AcquireResult> {
+    fn drop_observed_grant(&mut self, wait: &WaitContext<'_>, observed: ObservedGrant) -> Option<AcquireResult> {
         let unavailable = || AcquireResult::Unavailable("the upstream did not confirm the grant".into());
         if observed == ObservedGrant::Unconfirmed || !self.request.may_wait {
             return Some(unavailable());
@@ -521,7 +525,7 @@ impl<C: Caller> Waiter<C> {
     /// Waits until `grant` may be reported. A waiter whose grant is not confirmed returns to its position in the queue.
     async fn confirm_grant(
         &mut self,
-        wait: &WaitContext<'_, C>,
+        wait: &WaitContext<'_>,
         grant: &Grant,
         origin: GrantOrigin<'_>,
     ) -> Result<GrantConfirmation, LockError> {
@@ -606,7 +610,7 @@ impl<C: Caller> Waiter<C> {
     /// an attempt in flight.
     async fn run_attempts(
         &mut self,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         mut stop_waiting: Option<&StopWaiting>,
         stops_when_idle: bool,
     ) -> Option<AcquireResult> {
@@ -676,8 +680,8 @@ impl<C: Caller> Waiter<C> {
     /// Sends an attempt as a batch of one, and reports its outcome to the call's queue.
     fn send_attempt(
         &self,
-        ctx: &RequestContext<C>,
-        caller: C,
+        ctx: &RequestContext,
+        caller: LinkCaller,
         rank_input: RankInput,
         grant_input: GrantInput,
     ) -> DetachOnDrop<AttemptResult> {

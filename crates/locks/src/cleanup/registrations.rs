@@ -14,7 +14,8 @@ use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::StoreError;
 use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::router::Router;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -156,9 +157,9 @@ impl DeadNodeCleanup {
         Ok(removed)
     }
 
-    async fn clean_queue<C: Caller>(
+    async fn clean_queue(
         &self,
-        service: &C,
+        service: &LinkCaller,
         db: Db,
         queue: &[u8],
         unanswered: &mut UnansweredQueues,
@@ -207,7 +208,7 @@ impl DeadNodeCleanup {
     }
 
     /// `LOCK.CLEANUP`: returns the number of registrations removed.
-    pub async fn run_cleanup_command<C: Caller>(&self, caller: &C) -> CallResult {
+    pub async fn run_cleanup_command(&self, caller: &LinkCaller) -> CallResult {
         // The cleanup uses Lockgate's own links, so first check that the upstream's ACL lets the client scan queues.
         self.node.store.coordination_store().scan_queue_keys(caller, b"0").await?;
         if !self.await_peer_discovery().await {

@@ -15,7 +15,7 @@ use lockgate_node::Node;
 use lockgate_node::error::{LockError, NoPermit, Unconfirmed};
 use lockgate_node::peers::Membership;
 use lockgate_resp::protocol::unavailable::CommandOutcome;
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::confirmation::{MasterConfirmation, MasterUnconfirmed, Peers};
 
 use permit::PermitRequest;
@@ -55,9 +55,9 @@ impl LeaseConfirmation {
     }
 
     /// Waits until `lease`, which the master has written to `key` (a lock or a hold key), may be acknowledged.
-    pub async fn confirm<C: Caller>(
+    pub async fn confirm(
         &self,
-        service: &C,
+        service: &LinkCaller,
         key: &LockKey,
         lease: WrittenLease<'_>,
     ) -> Result<(), Unconfirmed> {

@@ -11,7 +11,7 @@ use lockgate_node::error::{LockError, Unconfirmed, UnconfirmedChange};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::Store;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::call::{CallError, Caller, ReplicaWaitOutcome};
+use lockgate_upstream::call::{CallError, ReplicaWaitOutcome};
 use lockgate_upstream::router::Router;
 
 use crate::value::parse_fence;
@@ -45,10 +45,10 @@ impl WrittenLease<'_> {
     }
 }
 
-pub async fn wait_for_lease<C: Caller>(
+pub async fn wait_for_lease(
     clock: &Clock,
     store: &Store,
-    service: &C,
+    service: &LinkCaller,
     required: ReplicaRequirement,
     key: &LockKey,
     lease: WrittenLease<'_>,

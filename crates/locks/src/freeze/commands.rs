@@ -19,11 +19,7 @@ pub struct FreezeCommands<'a> {
 }
 
 impl FreezeCommands<'_> {
-    pub async fn freeze<C>(
-        &self,
-        ctx: &RequestContext<C>,
-        FreezeArgs { pattern, reason, ttl_ms }: FreezeArgs,
-    ) -> CallResult {
+    pub async fn freeze(&self, ctx: &RequestContext, FreezeArgs { pattern, reason, ttl_ms }: FreezeArgs) -> CallResult {
         self.node.store.freezes().request_sync().await?;
         let active = self.node.store.freezes().active();
         if active.iter().filter(|other| (other.db, &other.pattern) != (ctx.db, &pattern)).count() >= FREEZES_MAX {
@@ -34,7 +30,7 @@ impl FreezeCommands<'_> {
         self.apply_everywhere(ctx, (pattern, reason), length_us).await.map(|()| LockReply::ok())
     }
 
-    pub async fn thaw<C>(&self, ctx: &RequestContext<C>, pattern: Vec<u8>) -> CallResult {
+    pub async fn thaw(&self, ctx: &RequestContext, pattern: Vec<u8>) -> CallResult {
         self.node.store.freezes().request_sync().await?;
         if !self.node.store.freezes().active().iter().any(|freeze| (freeze.db, &freeze.pattern) == (ctx.db, &pattern)) {
             return Ok(LockReply::Integer(0));
@@ -43,9 +39,9 @@ impl FreezeCommands<'_> {
         self.apply_everywhere(ctx, (pattern, Vec::new()), 0).await.map(|()| LockReply::Integer(1))
     }
 
-    async fn apply_everywhere<C>(
+    async fn apply_everywhere(
         &self,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         (pattern, reason): (Vec<u8>, Vec<u8>),
         length_us: u64,
     ) -> Result<(), LockError> {

@@ -21,7 +21,8 @@ use lockgate_store::ScriptContext;
 use lockgate_store::{GroupStep, HandOverScriptReply, Store, StoreError};
 use lockgate_telemetry::panic_guard::restart_on_panic;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::router::Router;
 use tokio::sync::Notify;
 
@@ -49,14 +50,14 @@ pub struct QueueDriver {
 
 impl QueueDriver {
     /// Feeds an event to the queue of `key`, if there is one, and executes the effects.
-    pub fn apply_event<C: Caller>(self: &Arc<Self>, key: &LockKey, event: Event, service: &C) {
+    pub fn apply_event(self: &Arc<Self>, key: &LockKey, event: Event, service: &LinkCaller) {
         if let Some(effects) = self.wait_queues.dispatch_event(key, event, None, self.node.clock.now()) {
             self.execute_effects(effects, key, service);
         }
     }
 
     /// Starts watching the key, and spawns the timer and hand-over tasks, as `effects` requires.
-    pub fn execute_effects<C: Caller>(self: &Arc<Self>, effects: QueueEffects, key: &LockKey, service: &C) {
+    pub fn execute_effects(self: &Arc<Self>, effects: QueueEffects, key: &LockKey, service: &LinkCaller) {
         if effects.gained_first_waiter {
             self.watch_key(key, Store::has_single_master(service));
         }
@@ -133,7 +134,7 @@ impl QueueDriver {
     }
 
     /// Undoes a grant by its full value, and hands the key to the next waiter.
-    pub fn undo_grant<C: Caller>(self: &Arc<Self>, key: &LockKey, value: Arc<[u8]>, lease_ms: u64, service: &C) {
+    pub fn undo_grant(self: &Arc<Self>, key: &LockKey, value: Arc<[u8]>, lease_ms: u64, service: &LinkCaller) {
         let effects =
             self.wait_queues.create_and_dispatch(key, Event::UndoGrant { value, lease_ms }, self.node.clock.now());
         self.execute_effects(effects, key, service);
@@ -215,7 +216,7 @@ impl Drop for QueuePanicGuard<'_> {
 }
 
 /// Runs one queue's timer until the queue stops needing it.
-async fn run_queue_timer<C: Caller>(driver: &Arc<QueueDriver>, key: &LockKey, notify: &Arc<Notify>, service: &C) {
+async fn run_queue_timer(driver: &Arc<QueueDriver>, key: &LockKey, notify: &Arc<Notify>, service: &LinkCaller) {
     while let Some(at) = driver.wait_queues.next_timer_deadline(key, notify) {
         #[cfg(any(test, feature = "testing"))]
         lockgate_telemetry::panic_guard::failpoint::hit("queue timer");
@@ -243,7 +244,7 @@ pub fn script_context(clock: &Clock, grant_input: &GrantInput) -> ScriptContext 
 }
 
 /// Sends the hand-over script `first`, and then each further one that the queue requests in response.
-async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first: PendingHandOver, service: C) {
+async fn run_hand_overs(driver: Arc<QueueDriver>, key: LockKey, first: PendingHandOver, service: LinkCaller) {
     let QueueDriver { node, wait_queues, stream, .. } = &*driver;
     let Node { clock, settings, store, compatibility, .. } = &**node;
     let mut next = Some(first);

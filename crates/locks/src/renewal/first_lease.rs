@@ -10,10 +10,10 @@ use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::value::is_same_hold;
 use lockgate_resp::commands::lock_args::LockConnectionBinding;
 use lockgate_store::StoreError;
-use lockgate_upstream::call::Caller;
 
 use super::{MAX_HOLD_LEASE_MARGIN_MS, Renewals, renewal_retry_pause_ms};
 use crate::holds::safe_lease_deadline;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// The renewal before the reply to the client may take this long, even if the call's `WAIT` time is over.
 const FIRST_RENEWAL_TIMEOUT_MIN_MS: u64 = 1000;
@@ -55,10 +55,10 @@ impl InitialLease {
 
     /// Renews the newly granted lock, with retries until the call's deadline. Returns `false` if the upstream does not answer and the lease
     /// may be over. Returns `true` even if the lock is gone: the client then gets the grant, followed by a loss notification.
-    pub async fn renew<C: Caller>(
+    pub async fn renew(
         &self,
         renewals: &Renewals,
-        (service, user): (&C, &[u8]),
+        (service, user): (&LinkCaller, &[u8]),
         (key, value): (&LockKey, &Arc<[u8]>),
         call_deadline: Option<MonotonicTime>,
     ) -> bool {
@@ -85,10 +85,10 @@ impl InitialLease {
     }
 
     /// Returns whether the lock is still held.
-    async fn renew_once<C: Caller>(
+    async fn renew_once(
         &self,
         renewals: &Renewals,
-        (service, user): (&C, &[u8]),
+        (service, user): (&LinkCaller, &[u8]),
         key: &LockKey,
         value: &Arc<[u8]>,
     ) -> Result<bool, StoreError> {

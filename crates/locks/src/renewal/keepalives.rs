@@ -9,7 +9,6 @@ use lockgate_core::value::owner_of;
 use lockgate_resp::commands::lock_args::LockConnectionBinding;
 use lockgate_telemetry::events::EventClient;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
-use lockgate_upstream::call::Caller;
 
 use super::connection::{ConnectionRenewals, LostLock};
 use super::renewed::RenewedLock;
@@ -17,13 +16,14 @@ use super::renewer::UpstreamRenewer;
 use super::{LOSS_REASON_EXPIRED, Renewals};
 use crate::holds::{KeepaliveRegistry, renewal_interval_ms};
 use crate::value::parse_fence;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// The locks renewed for one connection. The session gives a clone to each command. Dropping the last clone stops the renewals and releases
 /// the ephemeral locks.
 #[derive(Clone, Default)]
 pub struct KeepaliveLocks(Rc<ConnectionRenewals>);
 
-pub struct RenewableGrant<C> {
+pub struct RenewableGrant {
     /// The lock, or a hold key.
     pub key: LockKey,
     pub owner: OwnerId,
@@ -34,7 +34,7 @@ pub struct RenewableGrant<C> {
     /// When the hold reaches `max_hold`.
     pub max_hold_deadline: Option<MonotonicTime>,
     pub release_delay_ms: u64,
-    pub service_link: C,
+    pub service_link: LinkCaller,
 }
 
 impl KeepaliveLocks {
@@ -116,7 +116,7 @@ impl KeepaliveLocks {
         }
     }
 
-    pub(crate) fn start_renewing<C: Caller>(&self, renewals: &Arc<Renewals>, granted: RenewableGrant<C>) {
+    pub(crate) fn start_renewing(&self, renewals: &Arc<Renewals>, granted: RenewableGrant) {
         let RenewableGrant {
             key,
             owner,

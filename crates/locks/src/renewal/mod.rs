@@ -16,7 +16,8 @@ use std::sync::Arc;
 use lockgate_core::domain::{Fence, LockKey, OwnerId};
 use lockgate_node::Node;
 use lockgate_store::{HolderOutcome, StoreError};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 
 use crate::confirmation::LeaseConfirmation;
 use crate::holds::{Holds, KeepaliveRegistry, LeaseOutcome};
@@ -41,9 +42,9 @@ pub struct Renewals {
 impl Renewals {
     /// [`Store::extend_lease`](lockgate_store::Store::extend_lease) for a lease that no client is told of. Also moves the deadline of a renewed
     /// lock.
-    pub async fn extend_lease<C: Caller>(
+    pub async fn extend_lease(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         key: &LockKey,
         owner: &OwnerId,
         fence: Option<Fence>,

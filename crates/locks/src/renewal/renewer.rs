@@ -9,7 +9,6 @@ use lockgate_node::hold_id::HoldId;
 use lockgate_node::tasks::BackgroundTasks;
 use lockgate_resp::commands::lock_args::LockConnectionBinding;
 use lockgate_telemetry::panic_guard::catch_panic;
-use lockgate_upstream::call::Caller;
 
 use super::connection::{ConnectionRenewals, LeaseRenewer};
 use super::renewed::RenewedLock;
@@ -19,16 +18,17 @@ use crate::events::{EndCause, Ended, HoldChange};
 use crate::holds::{LeaseOutcome, RenewalSignal, renewal_interval_ms, safe_lease_deadline};
 use crate::logic::queue::Event;
 use crate::value::parse_fence;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// A [`LeaseRenewer`] that uses Lockgate's own link to one database.
 #[derive(Clone)]
-pub struct UpstreamRenewer<C> {
+pub struct UpstreamRenewer {
     pub renewals: Arc<Renewals>,
 
-    pub service_link: C,
+    pub service_link: LinkCaller,
 }
 
-impl<C: Caller> LeaseRenewer for UpstreamRenewer<C> {
+impl LeaseRenewer for UpstreamRenewer {
     fn renew(self: Rc<Self>, key: LockKey, connection: Weak<ConnectionRenewals>) {
         tokio::task::spawn_local(async move {
             let pause_ms = catch_panic(self.renew_before_deadline(&key, &connection)).await.unwrap_or(Some(1));
@@ -52,7 +52,7 @@ impl<C: Caller> LeaseRenewer for UpstreamRenewer<C> {
     }
 }
 
-impl<C: Caller> UpstreamRenewer<C> {
+impl UpstreamRenewer {
     /// Ends the hold that was granted with `value`, unless its owner has acquired it again.
     fn release(&self, key: &LockKey, value: &Arc<[u8]>, lease_ms: u64) {
         let ended = Ended::of_value(EndCause::Disconnected, value);

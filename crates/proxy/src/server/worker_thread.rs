@@ -20,7 +20,6 @@ use crate::warmup::WarmupReplySender;
 use crate::worker::Worker;
 use lockgate_telemetry::memory;
 use lockgate_telemetry::panic_guard::{restart_on_panic, spawn_restart_on_panic};
-use lockgate_upstream::call::Caller;
 
 use lockgate_upstream::router::Router;
 

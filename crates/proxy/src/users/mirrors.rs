@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::wire::{as_byte_slices, encoded};
 use lockgate_acl::{PasswordHash, User, Users};
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 const MIRROR_USER_PREFIX: &[u8] = b"lockgate:";
 /// How many hex digits of the hash of its ACL rules a mirror user's name contains.
@@ -110,7 +110,7 @@ impl StaleUpstreamUsers {
     }
 
     /// Deletes each outdated mirror user once it has no connections. Returns when none are left or the upstream refuses `CLIENT LIST`.
-    pub async fn run_cleanup<C: Caller>(&self, upstream: C) {
+    pub async fn run_cleanup(&self, upstream: LinkCaller) {
         while !self.users.lock().is_empty() {
             tokio::time::sleep(USER_CLEANUP_INTERVAL).await;
             let Ok(clients) = upstream.call(encoded(&[b"CLIENT", b"LIST"])).await else { continue };

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use fastrand::Rng;
 
 use super::server::{Server, poll_ready};
+use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
 use lockgate_core::locks::{RankInput, ValueSpec};
 use lockgate_core::recovery::{KeyState, Origin, Record, RecordRules};
@@ -22,7 +23,8 @@ use lockgate_store::{
     AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, LeaseRegistry, ScriptContext, ScriptReply,
     Store,
 };
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallResult;
+use lockgate_upstream::call::caller::CustomLink;
 
 const KEY_COUNT: usize = 14;
 const CONTEXT: ScriptContext = ScriptContext {
@@ -52,8 +54,8 @@ struct DirectLink {
     last_reply: Rc<RefCell<Vec<u8>>>,
 }
 
-impl Caller for DirectLink {
-    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
+impl CustomLink for DirectLink {
+    fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
         let (mut socket, mut reply, mut chunk) = (self.socket.borrow_mut(), Vec::new(), [0; 4096]);
         socket.write_all(&request).unwrap();
         while decode(&reply).is_err() {
@@ -62,7 +64,7 @@ impl Caller for DirectLink {
             reply.extend_from_slice(&chunk[..count]);
         }
         self.last_reply.replace(reply.clone());
-        ready(Ok(reply))
+        Box::pin(ready(Ok(reply)))
     }
 }
 
@@ -208,7 +210,7 @@ fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
     }
     let (mut replies, mut raw_replies) = (Vec::new(), Vec::new());
     for steps in steps.chunks(per_script) {
-        replies.extend(poll_ready(store.run_batch(link, steps, CONTEXT)).unwrap());
+        replies.extend(poll_ready(store.run_batch(&link.caller(), steps, CONTEXT)).unwrap());
         match Reply::parse(&link.last_reply.borrow()).unwrap() {
             Reply::Array(of_calls) if steps.len() > 1 => raw_replies.extend(of_calls),
             of_call => raw_replies.push(of_call),
@@ -295,7 +297,7 @@ fn a_follower_runs_only_if_the_call_before_it_has_got_a_free_lock() {
         operation: BatchOperation::Acquire(attempt),
         needs_previous_grant: (1..5).contains(&index),
     });
-    let replies = poll_ready(store.run_batch(&link, &steps.collect::<Vec<_>>(), CONTEXT)).unwrap();
+    let replies = poll_ready(store.run_batch(&link.caller(), &steps.collect::<Vec<_>>(), CONTEXT)).unwrap();
     let kind = |reply| match reply {
         Ok(ScriptReply::Raw(reply, _)) => masked(&reply).split(' ').next().unwrap().to_owned(),
         other => panic!("a script's reply is raw: {other:?}"),

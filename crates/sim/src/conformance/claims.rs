@@ -11,6 +11,7 @@ use lockgate_store::{
     AcquireAllAttempt, AcquireAllReply, AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HolderOutcome,
     ScriptContext, Store, TransferRequest, companion,
 };
+use lockgate_upstream::call::caller::CustomLink;
 
 const KEY: &[u8] = b"k";
 const CLAIM_MS: u64 = 200_000;
@@ -98,7 +99,8 @@ fn no_command_treats_a_claim_as_a_hold() {
         let Fixture { link, store, key, .. } = &fixture;
         for is_rule_key in [false, true] {
             for fence in [None, Some(Fence(FENCE)), Some(Fence(FENCE + 1))] {
-                let extended = poll_ready(store.extend_lease(link, key, b"ann", fence, LEASE_MS, is_rule_key));
+                let extended =
+                    poll_ready(store.extend_lease(&link.caller(), key, b"ann", fence, LEASE_MS, is_rule_key));
                 assert_eq!(extended.expect("the key is a lock"), HolderOutcome::HeldByAnother);
                 fixture.assert_untouched("EXTEND");
                 let transfer = TransferRequest {
@@ -109,12 +111,13 @@ fn no_command_treats_a_claim_as_a_hold() {
                     call_id: CALL,
                     now_ms: 1,
                 };
-                let moved =
-                    poll_ready(store.transfer_lock(link, key, &transfer, is_rule_key)).expect("the key is a lock");
+                let moved = poll_ready(store.transfer_lock(&link.caller(), key, &transfer, is_rule_key))
+                    .expect("the key is a lock");
                 assert!(moved.is_none(), "a claim was given away: {moved:?}");
                 fixture.assert_untouched("TRANSFER");
-                let released = poll_ready(store.release(link, key, Some(b"bob"), fence, &[], CONTEXT, is_rule_key))
-                    .expect("the key is a lock");
+                let released =
+                    poll_ready(store.release(&link.caller(), key, Some(b"bob"), fence, &[], CONTEXT, is_rule_key))
+                        .expect("the key is a lock");
                 assert_eq!(released.outcome, HolderOutcome::HeldByAnother);
                 fixture.assert_untouched("another's RELEASE");
             }
@@ -126,24 +129,30 @@ fn no_command_treats_a_claim_as_a_hold() {
                 lease_ms: LEASE_MS,
                 now_ms: 1,
             };
-            let all = poll_ready(store.acquire_all(link, std::slice::from_ref(key), &request, |_| is_rule_key));
+            let all =
+                poll_ready(store.acquire_all(&link.caller(), std::slice::from_ref(key), &request, &|_| is_rule_key));
             let all = all.expect("the key is a lock");
             assert!(matches!(all, AcquireAllReply::Blocked { key_index: 0, .. }), "a claim counts as a hold: {all:?}");
             fixture.assert_untouched("ACQUIREALL");
         }
         // The values of earlier grants must not match this claim.
         for old_value in [&b"ann\x1f7\x1f1\x1f1\x1fn:5\x1fmeta"[..], b"ann\x1f6\x1f1\x1f1\x1fn:4\x1f"] {
-            assert!(!poll_ready(store.renew_lease(link, key, old_value, LEASE_MS)).expect("the key is a lock"));
+            assert!(
+                !poll_ready(store.renew_lease(&link.caller(), key, old_value, LEASE_MS)).expect("the key is a lock")
+            );
             fixture.assert_untouched("a renewal");
             let task = HandOverTask::Undo(old_value.into());
-            let result = poll_ready(store.hand_over(link, key, &task, &[], CONTEXT, false)).expect("the key is a lock");
+            let result = poll_ready(store.hand_over(&link.caller(), key, &task, &[], CONTEXT, false))
+                .expect("the key is a lock");
             assert!(matches!(result, HandOverScriptReply::StillHeld(..)), "{result:?}");
             fixture.assert_untouched("an undo");
         }
-        let released = poll_ready(store.release(link, key, Some(b"ann"), Some(Fence(FENCE - 1)), &[], CONTEXT, false));
+        let released =
+            poll_ready(store.release(&link.caller(), key, Some(b"ann"), Some(Fence(FENCE - 1)), &[], CONTEXT, false));
         assert_eq!(released.expect("the key is a lock").outcome, HolderOutcome::HeldByAnother);
         fixture.assert_untouched("a RELEASE with an old fence");
-        let refused = poll_ready(store.acquire(link, key, &fixture.new_attempt("bob", CallId(8)), &[], CONTEXT, false));
+        let refused =
+            poll_ready(store.acquire(&link.caller(), key, &fixture.new_attempt("bob", CallId(8)), &[], CONTEXT, false));
         assert!(matches!(refused, Ok(AcquireScriptReply::Refused(..))), "{refused:?}");
         fixture.assert_untouched("another's ACQUIRE");
     }
@@ -158,12 +167,13 @@ fn its_owner_can_release_a_claim_or_acquire_it() {
         let Fixture { link, store, key, .. } = &fixture;
         for fence in [None, Some(Fence(FENCE))] {
             fixture.reset();
-            let released = poll_ready(store.release(link, key, Some(b"ann"), fence, &[], CONTEXT, false));
+            let released = poll_ready(store.release(&link.caller(), key, Some(b"ann"), fence, &[], CONTEXT, false));
             assert_eq!(released.expect("the key is a lock").outcome, HolderOutcome::Applied);
             assert_eq!(link.run(&[b"GET", KEY]), fixture.value_after_release());
         }
         fixture.reset();
-        let granted = poll_ready(store.acquire(link, key, &fixture.new_attempt("ann", CallId(8)), &[], CONTEXT, false));
+        let granted =
+            poll_ready(store.acquire(&link.caller(), key, &fixture.new_attempt("ann", CallId(8)), &[], CONTEXT, false));
         let Ok(AcquireScriptReply::Repeated(grant, before)) = granted else { panic!("{granted:?}") };
         assert_eq!(&*before, claim);
         assert!(grant.fence > Fence(FENCE), "after a failover others may know of a higher fence than the claim's");
@@ -197,7 +207,8 @@ fn a_claim_is_not_confirmed_for_an_expired_set_nx() {
             claim_ms: CLAIM_MS,
         };
         let task = HandOverTask::Confirm { claim: CLAIM_OF_SET_NX.into(), offer };
-        let result = poll_ready(store.hand_over(&link, &key, &task, &[], CONTEXT, false)).expect("the key is a lock");
+        let result =
+            poll_ready(store.hand_over(&link.caller(), &key, &task, &[], CONTEXT, false)).expect("the key is a lock");
         assert!(matches!(result, HandOverScriptReply::Expired(_)), "{result:?}");
     }
 }
@@ -219,7 +230,7 @@ fn a_transfer_raises_the_fence_even_without_the_counter() {
         call_id: CALL,
         now_ms: 1,
     };
-    let moved = poll_ready(store.transfer_lock(&link, &key, &transfer, false))
+    let moved = poll_ready(store.transfer_lock(&link.caller(), &key, &transfer, false))
         .expect("the key is a lock")
         .expect("ann holds it");
     assert!(moved.grant.fence > Fence(fence), "{} after {fence}", moved.grant.fence.0);
@@ -232,7 +243,7 @@ fn a_hold_from_before_a_failover_is_repeated_with_a_higher_fence() {
     let fixture = Fixture::new(&link, b"ann\x1f7\x1f1\x1f1\x1fn:4\x1f");
     let Fixture { store, key, .. } = &fixture;
     let acquire_fence = |call| match poll_ready(store.acquire(
-        &link,
+        &link.caller(),
         key,
         &fixture.new_attempt("ann", CallId(call)),
         &[],
@@ -252,7 +263,8 @@ fn a_hold_from_before_a_failover_is_repeated_with_a_higher_fence() {
     // A hold that this node granted and has not seen end keeps its fence.
     store.fences().raise_floor_on_connect(link.now_us(), true);
     let context = ScriptContext { current_hold_fence: Some(new_fence), ..CONTEXT };
-    let again = poll_ready(store.acquire(&link, key, &fixture.new_attempt("ann", CallId(8)), &[], context, false));
+    let again =
+        poll_ready(store.acquire(&link.caller(), key, &fixture.new_attempt("ann", CallId(8)), &[], context, false));
     let Ok(AcquireScriptReply::Repeated(grant, _)) = again else { panic!("{again:?}") };
     assert_eq!(grant.fence, new_fence);
 }

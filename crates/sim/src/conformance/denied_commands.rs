@@ -3,12 +3,13 @@
 //!
 //! The scripts run as a user that may run every command but one.
 
-use std::future::{Future, ready};
+use std::future::ready;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 
 use super::server::{Server, poll_ready};
+use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::{CallId, LockKey, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::{CandidateWaiter, HandOverTask, RankInput, ValueSpec};
@@ -19,7 +20,8 @@ use lockgate_store::{
     AcquireAllAttempt, AcquireAllReply, AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HolderOutcome,
     ScriptContext, Store, StoreError, TransferRequest, companion,
 };
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallResult;
+use lockgate_upstream::call::caller::CustomLink;
 
 const KEY: &[u8] = b"k";
 /// A second, free key for `acquire_all`.
@@ -72,9 +74,9 @@ impl DirectConnection {
     }
 }
 
-impl Caller for DirectConnection {
-    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
-        ready(Ok(self.send(&request)))
+impl CustomLink for DirectConnection {
+    fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
+        Box::pin(ready(Ok(self.send(&request))))
     }
 }
 
@@ -126,7 +128,7 @@ impl Fixture {
         self.admin.run(&[b"SET", KEY, HOLD, b"PX", lease.as_bytes()]);
         if state.contains("awaited") {
             let refused = poll_ready(Self::store("m").acquire(
-                &self.admin,
+                &self.admin.caller(),
                 &key,
                 &new_attempt(b"bob", true, false, self.lease_ms),
                 &[],
@@ -239,7 +241,7 @@ const COMMANDS: [&str; 17] = [
 /// Runs one of [`COMMANDS`] and returns a label for its result.
 fn run_command(fixture: &Fixture, command: &str) -> Result<&'static str, StoreError> {
     let (store, user, key, offers) =
-        (Fixture::store("n"), &fixture.user, LockKey::new(0, KEY), [waiter(fixture.lease_ms)]);
+        (Fixture::store("n"), &fixture.user.caller(), LockKey::new(0, KEY), [waiter(fixture.lease_ms)]);
     let lease_ms = fixture.lease_ms;
     let run_acquire =
         |attempt: AcquireAttempt| acquire_label(poll_ready(store.acquire(user, &key, &attempt, &[], CONTEXT, false)));
@@ -299,7 +301,7 @@ fn run_command(fixture: &Fixture, command: &str) -> Result<&'static str, StoreEr
             if command == "acquire the rest" {
                 keys.reverse();
             }
-            poll_ready(store.acquire_all(user, &keys, &request, |_| false)).map(|all| match all {
+            poll_ready(store.acquire_all(user, &keys, &request, &|_| false)).map(|all| match all {
                 AcquireAllReply::Granted(_) => "granted",
                 AcquireAllReply::Blocked { .. } => "in the way",
             })
@@ -375,8 +377,11 @@ fn a_node_that_cannot_read_the_leader_key_leaves_it_unchanged() {
     for lease_ms in [LEASE_MS, 0] {
         fixture.admin.run(&[b"FLUSHALL"]);
         fixture.admin.run(&[b"SET", companion::LEADER_LEASE_KEY, b"m", b"PX", b"100000"]);
-        let response =
-            poll_ready(Fixture::store("n").coordination_store().update_leader_lease(&fixture.user, "n", lease_ms));
+        let response = poll_ready(Fixture::store("n").coordination_store().update_leader_lease(
+            &fixture.user.caller(),
+            "n",
+            lease_ms,
+        ));
         assert!(matches!(response, Err(StoreError::Refused(_))), "{response:?}");
         assert_eq!(fixture.admin.run(&[b"GET", companion::LEADER_LEASE_KEY]), Reply::Text(b"m".to_vec()));
     }

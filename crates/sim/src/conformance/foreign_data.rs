@@ -7,6 +7,7 @@ use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, Wall
 use lockgate_core::locks::{HandOverTask, RankInput, ValueSpec};
 use lockgate_core::value::LockValue;
 use lockgate_store::{AcquireAllAttempt, AcquireAttempt, ScriptContext, Store, StoreError, TransferRequest};
+use lockgate_upstream::call::caller::CustomLink;
 
 /// A valid registration.
 const VALID_REGISTRATION: &[u8] =
@@ -55,8 +56,9 @@ const CONTEXT: ScriptContext = ScriptContext {
 /// Runs each command that distinguishes data from locks, and returns its name and whether it treated the key as data.
 fn classify_with_each_command(link: &MirroredLink) -> Vec<(&'static str, bool)> {
     let (store, key) = (Store::new("n".into(), WallClock::default(), LEASE_MS), LockKey::new(0, KEY));
-    let run_release =
-        |releasing_owner, fence| poll_ready(store.release(link, &key, releasing_owner, fence, &[], CONTEXT, false));
+    let run_release = |releasing_owner, fence| {
+        poll_ready(store.release(&link.caller(), &key, releasing_owner, fence, &[], CONTEXT, false))
+    };
     let call_id = CallId(8);
     let request = AcquireAllAttempt {
         owner: b"eve",
@@ -80,7 +82,7 @@ fn classify_with_each_command(link: &MirroredLink) -> Vec<(&'static str, bool)> 
         let value_spec =
             ValueSpec::Lock { owner, lease_ms: LEASE_MS, meta: b"".as_slice().into(), mode: Default::default() };
         poll_ready(store.acquire(
-            link,
+            &link.caller(),
             &key,
             &AcquireAttempt { call: call_id, value_spec, priority: PriorityLevel::Normal, rank_input },
             &[],
@@ -88,17 +90,17 @@ fn classify_with_each_command(link: &MirroredLink) -> Vec<(&'static str, bool)> 
             false,
         ))
     };
-    let all = || poll_ready(store.acquire_all(link, std::slice::from_ref(&key), &request, |_| false));
+    let all = || poll_ready(store.acquire_all(&link.caller(), std::slice::from_ref(&key), &request, &|_| false));
     vec![
-        ("look", is_data(poll_ready(store.read_holder(link, &key, false)))),
-        ("look to change", is_data(poll_ready(store.read_holder_checking_acl(link, &key, false)))),
-        ("extend", is_data(poll_ready(store.extend_lease(link, &key, b"eve", None, LEASE_MS, false)))),
-        ("transfer", is_data(poll_ready(store.transfer_lock(link, &key, &transfer, false)))),
+        ("look", is_data(poll_ready(store.read_holder(&link.caller(), &key, false)))),
+        ("look to change", is_data(poll_ready(store.read_holder_checking_acl(&link.caller(), &key, false)))),
+        ("extend", is_data(poll_ready(store.extend_lease(&link.caller(), &key, b"eve", None, LEASE_MS, false)))),
+        ("transfer", is_data(poll_ready(store.transfer_lock(&link.caller(), &key, &transfer, false)))),
         ("acquire all", is_data(all())),
         (
             "take back",
             is_data(poll_ready(store.hand_over(
-                link,
+                &link.caller(),
                 &key,
                 &HandOverTask::Undo(b"x".as_slice().into()),
                 &[],

@@ -17,6 +17,7 @@ use lockgate_store::{
     AcquireAllAttempt, AcquireAllReply, AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HolderOutcome,
     ReleaseScriptReply, ScriptContext, Store, StoreError, TransferRequest, companion,
 };
+use lockgate_upstream::call::caller::CustomLink;
 
 /// Tolerance for lease comparisons on a busy machine. The test leases differ by more than this.
 const LEASE_TOLERANCE_MS: u64 = LEASES_MS[0] / 3;
@@ -192,8 +193,14 @@ impl<'a> ConformanceRun<'a> {
         };
         let state = self.state(setup, owner.as_ref().map(|owner| owner.as_bytes()));
         let store = &self.stores[setup.node];
-        let mut real =
-            poll_ready(store.acquire(&self.link, &key, &attempt, &setup.offers, setup.context, setup.is_rule_key));
+        let mut real = poll_ready(store.acquire(
+            &self.link.caller(),
+            &key,
+            &attempt,
+            &setup.offers,
+            setup.context,
+            setup.is_rule_key,
+        ));
         self.sync_spec();
         let arrival = match &real {
             Ok(AcquireScriptReply::Refused(_, _, key_index) | AcquireScriptReply::HandedToWaiter(_, _, key_index)) => {
@@ -277,8 +284,14 @@ impl<'a> ConformanceRun<'a> {
         self.log_call(setup, &task);
         let (key, state) = (Self::lock_key(setup), self.state(setup, None));
         let store = &self.stores[setup.node];
-        let mut real =
-            poll_ready(store.hand_over(&self.link, &key, &task, &setup.offers, setup.context, setup.is_rule_key));
+        let mut real = poll_ready(store.hand_over(
+            &self.link.caller(),
+            &key,
+            &task,
+            &setup.offers,
+            setup.context,
+            setup.is_rule_key,
+        ));
         let task = store.fences().undo_task_for_stale_claim(&task).unwrap_or(task);
         self.sync_spec();
         let expected =
@@ -326,8 +339,15 @@ impl<'a> ConformanceRun<'a> {
         self.log_call(setup, &("release", by.map(|by| by.escape_ascii().to_string()), fence));
         let (key, state) = (Self::lock_key(setup), self.state(setup, by));
         let store = &self.stores[setup.node];
-        let mut real =
-            poll_ready(store.release(&self.link, &key, by, fence, &setup.offers, setup.context, setup.is_rule_key));
+        let mut real = poll_ready(store.release(
+            &self.link.caller(),
+            &key,
+            by,
+            fence,
+            &setup.offers,
+            setup.context,
+            setup.is_rule_key,
+        ));
         self.sync_spec();
         let at_us = real.as_ref().ok().and_then(|freed| freed.released_at_us);
         let terms = (setup.is_rule_key, at_us);
@@ -355,7 +375,8 @@ impl<'a> ConformanceRun<'a> {
         self.log_call(setup, &("extend", owner.escape_ascii().to_string(), fence, lease_ms));
         let (key, state) = (Self::lock_key(setup), self.state(setup, Some(&owner)));
         let store = &self.stores[setup.node];
-        let real = poll_ready(store.extend_lease(&self.link, &key, &owner, fence, lease_ms, setup.is_rule_key));
+        let real =
+            poll_ready(store.extend_lease(&self.link.caller(), &key, &owner, fence, lease_ms, setup.is_rule_key));
         self.sync_spec();
         let expected = self.spec.extend(KEYS[setup.key_index], (&owner, fence), lease_ms, setup.is_rule_key);
         self.assert_same_result(&real, &expected);
@@ -367,7 +388,7 @@ impl<'a> ConformanceRun<'a> {
         self.log_call(setup, &("renew", value.escape_ascii().to_string(), lease_ms));
         let (key, state) =
             (Self::lock_key(setup), self.state(setup, LockValue::parse(&value).map(|fields| fields.owner)));
-        let real = poll_ready(self.stores[setup.node].renew_lease(&self.link, &key, &value, lease_ms));
+        let real = poll_ready(self.stores[setup.node].renew_lease(&self.link.caller(), &key, &value, lease_ms));
         self.sync_spec();
         let expected = self.spec.renew(KEYS[setup.key_index], &value, lease_ms);
         self.assert_same_result(&real, &expected);
@@ -381,7 +402,7 @@ impl<'a> ConformanceRun<'a> {
         let value = self.pick_value(setup.key_index);
         self.log_call(setup, &("undo", value.escape_ascii().to_string(), left_max_ms));
         let (key, state) = (Self::lock_key(setup), self.state(setup, None));
-        let real = poll_ready(self.stores[setup.node].undo_set_nx(&self.link, &key, &value, left_max_ms));
+        let real = poll_ready(self.stores[setup.node].undo_set_nx(&self.link.caller(), &key, &value, left_max_ms));
         self.sync_spec();
         let expected = self.spec.undo(KEYS[setup.key_index], &value, left_max_ms);
         self.assert_same_result(&real, &expected);
@@ -413,7 +434,7 @@ impl<'a> ConformanceRun<'a> {
         };
         self.log_call(setup, &import);
         let (key, state) = (Self::lock_key(setup), self.state(setup, None));
-        let real = poll_ready(self.stores[setup.node].import(&self.link, &key, &import));
+        let real = poll_ready(self.stores[setup.node].import(&self.link.caller(), &key, &import));
         self.sync_spec();
         let expected = self.spec.import(KEYS[setup.key_index], &setup.sender, &import);
         self.assert_same_result(&real, &expected);
@@ -439,7 +460,7 @@ impl<'a> ConformanceRun<'a> {
         self.log_call(setup, &transfer);
         let (key, state) = (Self::lock_key(setup), self.state(setup, Some(&from)));
         let mut real =
-            poll_ready(self.stores[setup.node].transfer_lock(&self.link, &key, &transfer, setup.is_rule_key));
+            poll_ready(self.stores[setup.node].transfer_lock(&self.link.caller(), &key, &transfer, setup.is_rule_key));
         self.sync_spec();
         let expected = self.spec.transfer(KEYS[setup.key_index], &setup.sender, &transfer, setup.is_rule_key);
         if let (Ok(Some(real)), Ok(Some(expected))) = (&mut real, &expected) {
@@ -485,8 +506,8 @@ impl<'a> ConformanceRun<'a> {
         let locks: Vec<LockKey> = all.iter().map(|key_index| LockKey::new(0, KEYS[*key_index])).collect();
         let store = &self.stores[setup.node];
         let real = match as_provisional {
-            true => poll_ready(store.acquire_provisionally(&self.link, &locks, &request, |_| is_rule_key)),
-            false => poll_ready(store.acquire_all(&self.link, &locks, &request, |_| is_rule_key)),
+            true => poll_ready(store.acquire_provisionally(&self.link.caller(), &locks, &request, &|_| is_rule_key)),
+            false => poll_ready(store.acquire_all(&self.link.caller(), &locks, &request, &|_| is_rule_key)),
         };
         self.sync_spec();
         if let Ok(AcquireAllReply::Granted(taken)) = &real {
@@ -530,8 +551,8 @@ impl<'a> ConformanceRun<'a> {
         self.log_call(setup, &if for_update { "look to change" } else { "look" });
         let (key, state, store) = (Self::lock_key(setup), self.state(setup, None), &self.stores[setup.node]);
         let mut real = match for_update {
-            true => poll_ready(store.read_holder_checking_acl(&self.link, &key, setup.is_rule_key)),
-            false => poll_ready(store.read_holder(&self.link, &key, setup.is_rule_key)),
+            true => poll_ready(store.read_holder_checking_acl(&self.link.caller(), &key, setup.is_rule_key)),
+            false => poll_ready(store.read_holder(&self.link.caller(), &key, setup.is_rule_key)),
         };
         self.sync_spec();
         let expected = self.spec.read_holder(KEYS[setup.key_index], setup.is_rule_key);
@@ -564,9 +585,12 @@ impl<'a> ConformanceRun<'a> {
         }
         self.log_call(setup, &("clean", read.len()));
         let (queue, state) = (companion::queue_key(&Self::lock_key(setup)), self.state(setup, None));
-        let real =
-            poll_ready(self.stores[setup.node].coordination_store().remove_stale_waiters(&self.link, &queue, &read))
-                .expect("the queue is a hash or missing");
+        let real = poll_ready(self.stores[setup.node].coordination_store().remove_stale_waiters(
+            &self.link.caller(),
+            &queue,
+            &read,
+        ))
+        .expect("the queue is a hash or missing");
         self.sync_spec();
         let expected = self.spec.remove_registrations(KEYS[setup.key_index], &read);
         assert_eq!(real, expected, "{}", self.recent_calls());
@@ -578,8 +602,11 @@ impl<'a> ConformanceRun<'a> {
         let node = generate::one_of(&mut self.rng, &["n", "n:1"]);
         self.log_call(setup, &("lead", node, lease_ms));
         let state = KeyState::classify(&self.spec, companion::LEADER_LEASE_KEY, Some(node.as_bytes()), true);
-        let real =
-            poll_ready(self.stores[setup.node].coordination_store().update_leader_lease(&self.link, node, lease_ms));
+        let real = poll_ready(self.stores[setup.node].coordination_store().update_leader_lease(
+            &self.link.caller(),
+            node,
+            lease_ms,
+        ));
         self.sync_spec();
         let expected = self.spec.update_leader_lease(companion::LEADER_LEASE_KEY, node, lease_ms);
         self.assert_same_result(&real, &expected);

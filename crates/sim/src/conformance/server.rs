@@ -9,10 +9,12 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use crate::redis::server::Server as Redis;
+use futures_util::future::LocalBoxFuture;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_store::reply::Reply;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallResult;
+use lockgate_upstream::call::caller::CustomLink;
 
 /// A redis-server child process, killed on drop.
 pub struct Server {
@@ -274,9 +276,9 @@ impl MirroredLink {
     }
 }
 
-impl Caller for MirroredLink {
-    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
-        ready(Ok(self.send(&request)))
+impl CustomLink for MirroredLink {
+    fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
+        Box::pin(ready(Ok(self.send(&request))))
     }
 }
 

@@ -5,7 +5,8 @@ use lockgate_store::companion::{RESTART_RECORD_KEY, quorum_fence_counter_key};
 
 /// Repeatedly deletes or overwrites the first master's fence counter, run record and lock key, or makes it reply with errors.
 pub async fn damage_one_master(world: Rc<Simulation>) {
-    let (link, master) = (SimulatedLink::to_quorum(&world), &world.masters[0]);
+    let link = SimulatedLink::new(&world, 0);
+    let master = &world.masters[0];
     let run = |argv: &[&[u8]]| {
         let mut request = Vec::new();
         encode_command(argv, &mut request);

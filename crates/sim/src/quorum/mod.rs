@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use crate::env::env_number;
 use crate::redis::server::{Server, Snapshot};
+use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, WallClock};
 use lockgate_core::locks::{Grant, HandOverTask, RankInput, ValueSpec};
 use lockgate_resp::protocol::args::{args, encode_command};
@@ -31,7 +32,8 @@ use lockgate_store::{
     AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, HolderOutcome, ScriptContext, Store,
     TransferRequest,
 };
-use lockgate_upstream::call::{BindToRunError, CallError, Caller, ServerRun};
+use lockgate_upstream::call::caller::{BindToRunFuture, CustomLink, LinkCaller};
+use lockgate_upstream::call::{BindToRunError, CallError, CallResult, ServerRun};
 
 /// Unix time at the start of the simulation.
 const START_US: u64 = 1_763_740_000_000_000;
@@ -153,7 +155,7 @@ impl Simulation {
     }
 }
 
-/// A node's simulated link to one master, or to all of them.
+/// A node's simulated link to one master.
 #[derive(Clone)]
 struct SimulatedLink {
     sim: Rc<Simulation>,
@@ -162,20 +164,17 @@ struct SimulatedLink {
     connection: Rc<Cell<Option<(u64, u64)>>>,
     /// If set, requests fail unless the master is still in this run.
     bound_run: Option<u64>,
-    master_links: Option<Rc<[SimulatedLink]>>,
 }
 
 impl SimulatedLink {
-    fn to_quorum(sim: &Rc<Simulation>) -> SimulatedLink {
-        let one = |index| SimulatedLink {
-            sim: sim.clone(),
-            master_index: index,
-            connection: Rc::default(),
-            bound_run: None,
-            master_links: None,
-        };
-        let all: Rc<[SimulatedLink]> = (0..sim.masters.len()).map(one).collect();
-        SimulatedLink { master_links: Some(all.clone()), ..all[0].clone() }
+    fn new(sim: &Rc<Simulation>, master_index: usize) -> SimulatedLink {
+        SimulatedLink { sim: sim.clone(), master_index, connection: Rc::default(), bound_run: None }
+    }
+
+    /// A caller with a new link to each master.
+    fn to_quorum(sim: &Rc<Simulation>) -> LinkCaller {
+        let masters: Rc<[_]> = (0..sim.masters.len()).map(|index| SimulatedLink::new(sim, index).caller()).collect();
+        masters[0].clone().with_quorum_callers(masters)
     }
 
     fn run_id(&self) -> String {
@@ -215,14 +214,10 @@ impl SimulatedLink {
     }
 }
 
-impl Caller for SimulatedLink {
-    fn quorum_callers(&self) -> Option<&[Self]> {
-        self.master_links.as_deref()
-    }
-
-    fn bind_to_server_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindToRunError>> + 'static {
+impl CustomLink for SimulatedLink {
+    fn bind_to_server_run(&self) -> Option<BindToRunFuture> {
         let link = self.clone();
-        async move {
+        Some(Box::pin(async move {
             let (sim, master) = (&link.sim, &link.sim.masters[link.master_index]);
             if link.connection.get().is_none_or(|(_, run_number)| run_number != master.run_number.get()) {
                 let ping = link.call(b"*1\r\n$4\r\nPING\r\n".to_vec()).await;
@@ -235,11 +230,11 @@ impl Caller for SimulatedLink {
             };
             let observed_uptime = if sim.has_probes { master.started.get().elapsed() } else { Duration::ZERO };
             let run = ServerRun { id: Some(link.run_id().as_bytes().into()), observed_uptime };
-            Ok((SimulatedLink { bound_run: Some(run_number), ..link.clone() }, run))
-        }
+            Ok((SimulatedLink { bound_run: Some(run_number), ..link.clone() }.caller(), run))
+        }))
     }
 
-    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
+    fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
         let (link, sim) = (self.clone(), self.sim.clone());
         let max_delay_us = if sim.chance(30) { 4_000_000 } else { 3000 };
         // With ties, a request takes 0 or 250 ms each way.
@@ -251,7 +246,7 @@ impl Caller for SimulatedLink {
         let (is_lost, runs_first, is_duplicated) =
             (sim.chance(sim.scenario.lost_per_mille), sim.chance(500), sim.chance(10));
         let run_number = sim.masters[self.master_index].run_number.get();
-        async move {
+        Box::pin(async move {
             let master = &sim.masters[link.master_index];
             if master.unavailable_until.get() > Instant::now() {
                 return Err(CallError::Unavailable("away".into()));
@@ -280,7 +275,7 @@ impl Caller for SimulatedLink {
             }
             tokio::time::sleep(Duration::from_micros(reply_delay_us) + sim.reply_delay.get()).await;
             if is_lost { Err(CallError::Lost("the link broke".into())) } else { Ok(reply) }
-        }
+        })
     }
 }
 
@@ -442,7 +437,7 @@ async fn use_lock(
     sim: &Simulation,
     store: &Store,
     checker: &SafetyChecker,
-    (link, key): (&SimulatedLink, &LockKey),
+    (link, key): (&LinkCaller, &LockKey),
     (owner, mut grant, lease_ms): (&str, Grant, u64),
 ) -> String {
     let mut name = owner.to_owned();
@@ -708,7 +703,7 @@ fn a_value_left_on_one_master_is_not_a_lock() {
         let store = Store::new("n".into(), WallClock::new(|| START_US), 1000);
         let value = |owner: &str| format!("{owner}\x1f5\x1f1\x1f1\x1fn:{}\x1f", CallId(7));
         for (index, owner) in (0..sim.masters.len()).zip(["w1", "w2", "w3", "w4", "w5"]) {
-            let link = &SimulatedLink::to_quorum(&sim).master_links.expect("a quorum link")[index];
+            let link = SimulatedLink::new(&sim, index);
             let mut set = Vec::new();
             encode_command(&["SET", "job", &value(owner), "PX", "60000"], &mut set);
             assert_eq!(link.execute(&set), b"+OK\r\n");
@@ -776,7 +771,7 @@ fn a_client_write_reaches_every_master_and_gets_one_reply() {
         };
         assert_eq!(send(&["SET", "job", "v"]).await, b"+OK\r\n");
         tokio::time::sleep(Duration::from_secs(1)).await;
-        for link in all.quorum_callers().expect("a quorum link") {
+        for link in (0..sim.masters.len()).map(|index| SimulatedLink::new(&sim, index)) {
             assert_eq!(link.execute(b"*2\r\n$3\r\nGET\r\n$3\r\njob\r\n"), b"$1\r\nv\r\n");
         }
         assert_eq!(send(&["DEL", "job"]).await, b":1\r\n");

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_util::future::{join, join_all, try_join_all};
+use futures_util::future::{LocalBoxFuture, join, join_all, try_join_all};
 use lockgate_core::domain::LockKey;
 use lockgate_core::fair::KeyProbe;
 use lockgate_upstream::call::CallError;
@@ -52,47 +52,51 @@ impl RecoveryStore<'_> {
     }
 
     /// Reads the keys of a command that another link has answered, and records what they show. `service` is Lockgate's own caller.
-    pub async fn read_after(
-        &self,
-        service: &LinkCaller,
+    pub fn read_after<'a>(
+        &'a self,
+        service: &'a LinkCaller,
         write: Rc<ObservedWrite>,
         before: ReadReplies,
-    ) -> WriteOutcome {
-        // The command was admitted a round trip ago. A link that has the same epoch open cannot lead to a master that has lost it.
-        let is_admitted =
-            |link: &Rc<Link>| write.keys.iter().flat_map(|key| &key.epoch).all(|epoch| link.is_open_in(epoch));
-        let Some(link) = service.open_server_link().filter(is_admitted) else {
-            return self.read_after_with(service, service, &write, before).await;
-        };
-        let (sender, receiver) = oneshot::channel();
-        let collector =
-            Collector::new(self.runner, (service, &link), write, Box::new(|outcome| _ = sender.send(outcome)));
-        collector.replies.borrow_mut().before = before;
-        collector.send_reads_after();
-        receiver.await.unwrap_or_else(|_| Err(ReplyLoss::Unknown(MASTER_CHANGED_MESSAGE.into())))
+    ) -> LocalBoxFuture<'a, WriteOutcome> {
+        Box::pin(async move {
+            // The command was admitted a round trip ago. A link that has the same epoch open cannot lead to a master that has lost it.
+            let is_admitted =
+                |link: &Rc<Link>| write.keys.iter().flat_map(|key| &key.epoch).all(|epoch| link.is_open_in(epoch));
+            let Some(link) = service.open_server_link().filter(is_admitted) else {
+                return self.read_after_with(service, service, &write, before).await;
+            };
+            let (sender, receiver) = oneshot::channel();
+            let collector =
+                Collector::new(self.runner, (service, &link), write, Box::new(|outcome| _ = sender.send(outcome)));
+            collector.replies.borrow_mut().before = before;
+            collector.send_reads_after();
+            receiver.await.unwrap_or_else(|_| Err(ReplyLoss::Unknown(MASTER_CHANGED_MESSAGE.into())))
+        })
     }
 
     /// Like [`Self::read_after`], but `reader` makes the reads that need no number.
-    pub async fn read_after_with(
-        &self,
-        service: &LinkCaller,
-        reader: &LinkCaller,
-        write: &ObservedWrite,
+    pub fn read_after_with<'a>(
+        &'a self,
+        service: &'a LinkCaller,
+        reader: &'a LinkCaller,
+        write: &'a ObservedWrite,
         before: ReadReplies,
-    ) -> WriteOutcome {
-        let read_at_once = async |key: &ObservedKey| match key.is_numbered_at_once() {
-            true => read_numbered(self.runner, service, key).await,
-            false => Ok(None),
-        };
-        let numbered = try_join_all(write.keys.iter().map(read_at_once));
-        let (after, numbered) = join(write.probe(ObservedKey::probe_after, reader), numbered).await;
-        let effects = write.parse_probes(before, after);
-        let reads = write.keys.iter().zip(&effects).zip(numbered.map_err(to_loss)?);
-        let reads = reads.map(|((key, effect), read)| {
-            (key.is_numbered_at_once() || key.can_do_without_number(effect)).then_some(read)
-        });
-        let reads = reads.collect();
-        write.complete_and_record(self.runner, service, effects, reads).await
+    ) -> LocalBoxFuture<'a, WriteOutcome> {
+        Box::pin(async move {
+            let read_at_once = async |key: &ObservedKey| match key.is_numbered_at_once() {
+                true => read_numbered(self.runner, service, key).await,
+                false => Ok(None),
+            };
+            let numbered = try_join_all(write.keys.iter().map(read_at_once));
+            let (after, numbered) = join(write.probe(ObservedKey::probe_after, reader), numbered).await;
+            let effects = write.parse_probes(before, after);
+            let reads = write.keys.iter().zip(&effects).zip(numbered.map_err(to_loss)?);
+            let reads = reads.map(|((key, effect), read)| {
+                (key.is_numbered_at_once() || key.can_do_without_number(effect)).then_some(read)
+            });
+            let reads = reads.collect();
+            write.complete_and_record(self.runner, service, effects, reads).await
+        })
     }
 
     /// Reads `keys` after a lock script has tried to take them with `token`, and records its grants. Only the first can be other than a string.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use lockgate_core::fair::{KeyKind, KeyProbe, TOKEN_BYTES_MAX};
 use lockgate_resp::protocol::args::encode_command;
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 
 use crate::error::ErrorKind;
@@ -108,7 +107,7 @@ impl KeyRead {
 }
 
 /// Sends each command of `requests` through `caller`.
-pub(super) async fn read_separately(mut requests: &[u8], caller: &impl Caller) -> ReadReplies {
+pub(super) async fn read_separately(mut requests: &[u8], caller: &LinkCaller) -> ReadReplies {
     let calls = std::iter::from_fn(|| split_first_command(&mut requests)).map(|request| caller.call(request.to_vec()));
     ReadReplies(join_all(calls).await.into_iter().map(|raw| Reply::parse(&raw.ok()?)).collect())
 }

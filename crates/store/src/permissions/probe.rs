@@ -15,7 +15,8 @@ use crate::plain::call;
 use crate::reply::{Reply, command_to_resp};
 use crate::script::loader::assemble_script;
 use lockgate_core::domain::Db;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
 
 static SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("permissions.lua"));
@@ -57,7 +58,7 @@ impl PermissionProbe {
     /// reused only if the last reply was `+OK`, because it can be left in a transaction.
     pub async fn run(
         &self,
-        caller: &impl Caller,
+        caller: &LinkCaller,
         pipeline: impl AsyncFnMut(Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, CallError>,
     ) -> Result<PermissionReport> {
         let mut script: Vec<&[u8]> = vec![b"EVAL", SCRIPT.as_bytes(), b"1", self.key.as_bytes()];

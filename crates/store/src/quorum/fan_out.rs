@@ -14,9 +14,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
 use super::votes::Votes;
-use crate::any_caller::{RawReply, TypeErasedCaller};
+use crate::reply::RawReply;
 use crate::reply::Reply;
-use lockgate_upstream::call::{BindToRunError, CallError, Caller, ServerRun};
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::call::{BindToRunError, CallError, ServerRun};
 
 /// How long a quorum request waits for the masters' replies.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,7 +50,7 @@ pub(super) struct MasterStatus {
 #[derive(Clone)]
 pub(crate) struct QuorumMasters {
     /// One caller per master, in the order of the upstream URL.
-    pub(super) callers: Rc<[TypeErasedCaller]>,
+    pub(super) callers: Rc<[LinkCaller]>,
     pub(super) in_flight_counters: Arc<InFlightCounters>,
 }
 
@@ -62,7 +63,7 @@ impl QuorumMasters {
     pub fn send(
         &self,
         targets: &[usize],
-        request: impl AsyncFn(usize, TypeErasedCaller) -> RawReply + 'static,
+        request: impl AsyncFn(usize, LinkCaller) -> RawReply + 'static,
     ) -> PendingReplies {
         let (request, pending) = (Rc::new(request), PendingReplies::new());
         for index in (0..self.count()).filter(|index| targets.contains(index)) {
@@ -89,7 +90,7 @@ impl QuorumMasters {
     pub fn send_with_run_id(
         &self,
         targets: &[usize],
-        request: impl AsyncFn(usize, TypeErasedCaller, ServerRun) -> RawReply + 'static,
+        request: impl AsyncFn(usize, LinkCaller, ServerRun) -> RawReply + 'static,
     ) -> PendingReplies {
         let request = Rc::new(request);
         self.send(targets, async move |index, master| {

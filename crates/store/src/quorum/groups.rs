@@ -6,7 +6,6 @@ use std::cell::RefCell;
 use super::fan_out::{ALL_MASTERS, MasterIndexAndReply};
 use super::round::{QuorumCaller, reply_to_vote};
 use super::votes::{MasterResponse, Votes};
-use crate::any_caller::TypeErasedCaller;
 use crate::companion::KeyLayout;
 use crate::error::Result;
 use crate::group::{Conflict, GroupArgs, HoldSelection, LockHolds, sort_by_fence};
@@ -19,6 +18,7 @@ use lockgate_core::grant::AcquireAttempt;
 use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::value::{LockValue, mode_of};
+use lockgate_upstream::call::caller::LinkCaller;
 
 impl QuorumCaller {
     pub(super) fn has_seen_group(&self, key: &LockKey) -> bool {
@@ -80,7 +80,7 @@ impl QuorumCaller {
             return Ok(LockHolds { lock, ..LockHolds::default() });
         }
         let (script, args) = self.read_group_script(key, HoldSelection::Some(HOLDERS_MAX));
-        let run = async move |_, master: TypeErasedCaller| script.run_with_encoded_args(&master, &args).await;
+        let run = async move |_, master: LinkCaller| script.run_with_encoded_args(&master, &args).await;
         let (mut pending, mut votes) =
             (self.masters.send(ALL_MASTERS, run), Votes::new(self.masters.count(), ALL_MASTERS));
         let found = RefCell::new(FastMap::<_, Vec<HeldLock>>::default());

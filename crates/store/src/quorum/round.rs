@@ -16,7 +16,6 @@ use super::turns::Turns;
 use super::unconfirmed::UnconfirmedWrites;
 use super::vote_request::{VoteRequest, parse_vote_reply};
 use super::votes::{HoldState, MasterResponse, ToVote, Vote, Votes};
-use crate::any_caller::TypeErasedCaller;
 use crate::companion::KeyLayout;
 use crate::fences::FenceAllocator;
 use crate::freezes::Freezes;
@@ -28,7 +27,7 @@ use crate::scripted::decode::parse_holder;
 use crate::transition::HeldLock;
 use lockgate_core::domain::LockKey;
 use lockgate_core::group::ANY_SHARED_GROUP;
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// The votes so far, and the requests that are still outstanding.
 pub(crate) type VotesAndPendingReplies = (Votes, PendingReplies);
@@ -74,7 +73,7 @@ impl Quorum {
     pub fn process_late_replies(
         self: &Arc<Self>,
         guard: &mut KeyGuard,
-        masters: &[impl Caller],
+        masters: &[LinkCaller],
         pending: PendingReplies,
         value: &[u8],
     ) {
@@ -90,8 +89,8 @@ pub(crate) struct QuorumCaller {
 }
 
 impl QuorumCaller {
-    pub fn new(shared: &Arc<Quorum>, masters: &[impl Caller]) -> QuorumCaller {
-        let callers = masters.iter().cloned().map(TypeErasedCaller::new).collect();
+    pub fn new(shared: &Arc<Quorum>, masters: &[LinkCaller]) -> QuorumCaller {
+        let callers = masters.into();
         QuorumCaller {
             shared: shared.clone(),
             masters: QuorumMasters { callers, in_flight_counters: shared.in_flight_counters.clone() },
@@ -117,7 +116,7 @@ impl QuorumCaller {
         to_vote: ToVote,
         is_decided: fn(&Votes) -> bool,
     ) -> VotesAndPendingReplies {
-        let run = async move |_, master: TypeErasedCaller, _| script.run_with_encoded_args(&master, &args).await;
+        let run = async move |_, master: LinkCaller, _| script.run_with_encoded_args(&master, &args).await;
         // Wait for the connection in the same way as vote requests do, so that scripts and vote requests reach a master in order.
         let mut pending = self.masters.send_with_run_id(ALL_MASTERS, run);
         let mut votes = Votes::new(self.masters.count(), ALL_MASTERS);

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::fan_out::MAX_MASTERS;
-use crate::any_caller::TypeErasedCaller;
 use crate::reply::{command_to_resp, send};
 use crate::script::source::sha1_hex;
 use lockgate_core::domain::{Db, FastMap};
-use lockgate_upstream::call::{CallError, Caller, ServerRun};
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::call::{CallError, ServerRun};
 
 /// Stands in for the run ID of a server that reports none. It does not change when the server restarts.
 pub const UNKNOWN_RUN_ID: &str = "-";
@@ -55,7 +55,7 @@ impl UsedMasterRuns {
     }
 
     /// Records that `master` votes under the run ID of `run`, and tells other nodes through a marker in the master's script cache.
-    pub fn record_and_mark_on_master(&self, db: Db, index: usize, master: &TypeErasedCaller, run: &ServerRun) {
+    pub fn record_and_mark_on_master(&self, db: Db, index: usize, master: &LinkCaller, run: &ServerRun) {
         self.insert(db, index, run);
         tokio::task::spawn_local(master.call(command_to_resp(&[b"EVAL", &used_run_marker_script(db, run), b"0"])));
     }
@@ -65,7 +65,7 @@ impl UsedMasterRuns {
         &self,
         db: Db,
         index: usize,
-        master: &TypeErasedCaller,
+        master: &LinkCaller,
         run: &ServerRun,
     ) -> Result<(), CallError> {
         if self.contains(db, index, run) {

@@ -2,11 +2,11 @@
 
 use super::turns::{Turn, Turns};
 use super::votes::{HoldState, MasterResponse, Rival, Vote, Votes};
-use crate::any_caller::RawReply;
 use crate::companion;
 use crate::group::comparable;
 use crate::group::join_options;
 use crate::lease::Lease;
+use crate::reply::RawReply;
 use crate::reply::Reply::{self, Integer, Text};
 use crate::script::ScriptArgs;
 use crate::transition::HeldLock;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::any_caller::RawReply;
 use crate::error::{ErrorKind, Result, StoreError, UpstreamErrorReply};
+use crate::reply::RawReply;
 use crate::reply::Reply;
 use crate::transition::HeldLock;
 use lockgate_core::domain::LockKey;

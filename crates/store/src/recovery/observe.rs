@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use super::read::{KeyReader, ReadOptions};
 use crate::companion::{self, KeyLayout};
-use crate::error::Result;
+use crate::error::{BoxedResult, Result};
 use crate::group::GroupArgs;
 use crate::lease_registry::Numbering;
 use crate::plain::call;
@@ -14,8 +14,8 @@ use crate::reply::Reply;
 use crate::scripted::runner::{Access, ScriptRunner};
 use lockgate_core::domain::LockKey;
 use lockgate_core::recovery::{KeyState, LeaseCount, NodeRecord, Origin, Snapshot};
+use lockgate_upstream::call::Admission;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::call::{Admission, Caller};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::{Epoch, WriteEpoch};
 
@@ -43,16 +43,18 @@ impl RecoveryStore<'_> {
     }
 
     /// Resolves when the master of `key` has recovered. Returns its epoch, or `None` if the call is to run without one.
-    pub async fn wait_for_recovery(
-        &self,
-        caller: &LinkCaller,
-        key: &[u8],
+    pub fn wait_for_recovery<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a [u8],
         access: Access,
-    ) -> Result<Option<WriteEpoch>> {
-        if self.runner.leases.gate().is_none() {
-            return Ok(None);
-        }
-        Ok(self.runner.admit(caller, key, access).await?.epoch)
+    ) -> BoxedResult<'a, Option<WriteEpoch>> {
+        Box::pin(async move {
+            if self.runner.leases.gate().is_none() {
+                return Ok(None);
+            }
+            Ok(self.runner.admit(caller, key, access).await?.epoch)
+        })
     }
 
     /// The epoch of the master of `key`, if it is known without a request and open.
@@ -91,7 +93,7 @@ impl RecoveryStore<'_> {
     /// Reads one group of keys, and records those for whose index and state `origin_of` returns an origin.
     pub(super) async fn read_and_record(
         &self,
-        caller: &impl Caller,
+        caller: &LinkCaller,
         keys: &[LockKey],
         mut origin_of: impl FnMut(usize, KeyState<'_>) -> Option<Origin>,
     ) -> Result<()> {
@@ -138,7 +140,7 @@ impl RecoveryStore<'_> {
 
     /// Enters a lock into the registry that was taken without a record, as before its detection. `tokens` are those that may hold it.
     /// Returns the index of the one that does, and the rest of its lease.
-    pub async fn adopt(&self, caller: &impl Caller, key: &LockKey, tokens: &[&[u8]]) -> Result<Option<(usize, u64)>> {
+    pub async fn adopt(&self, caller: &LinkCaller, key: &LockKey, tokens: &[&[u8]]) -> Result<Option<(usize, u64)>> {
         let mut holder = None;
         let find_holder = |_, state: KeyState<'_>| {
             let KeyState::Present { content: Ok(value), left_ms: Some(left_ms) } = state else { return None };
@@ -152,7 +154,7 @@ impl RecoveryStore<'_> {
     }
 
     /// Like [`Self::adopt`], for a string with `value` that need not expire.
-    pub async fn adopt_string(&self, caller: &impl Caller, key: &LockKey, value: &[u8]) -> Result<()> {
+    pub async fn adopt_string(&self, caller: &LinkCaller, key: &LockKey, value: &[u8]) -> Result<()> {
         let has_value = |_, state: KeyState<'_>| match state {
             KeyState::Present { content, .. } if content.is_err() || content == Ok(value) => Some(Origin::Take),
             _ => None,

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use lockgate_core::domain::LockKey;
 use lockgate_core::fair::KeyKind;
 use lockgate_core::recovery::{KeyState, Origin, SET_LOCK_VALUE_BYTES_MAX, Unprotected, is_snapshot};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::epoch::WriteEpoch;
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 
-use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
+use crate::error::{BoxedResult, ErrorKind, Result, StoreError, unexpected_reply};
 use crate::group::GroupArgs;
 use crate::lease_registry::{Numbering, Receipt};
 use crate::probe::parse_key_kind;
@@ -90,38 +91,40 @@ impl KeyReader<'_> {
     }
 
     /// Reads `keys` on their master, once that has recovered. In a cluster there must be only one.
-    pub(super) async fn read(
-        &self,
-        caller: &impl Caller,
-        keys: &[LockKey],
-        options: ReadOptions<'_>,
-    ) -> Result<(Vec<KeyContent>, Receipt)> {
-        let read = async || {
-            let encode = |_| Ok((&*script::READ, self.encode(keys, options)));
-            let (reply, receipt) = self.runner.run_numbered(caller, (&keys[0], Access::Grant), encode).await?;
-            match reply? {
-                Reply::Array(states) if states.len() == keys.len() => {
-                    Ok((states.into_iter().map(KeyContent::parse).collect::<Result<Vec<_>>>()?, receipt))
+    pub(super) fn read<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        keys: &'a [LockKey],
+        options: ReadOptions<'a>,
+    ) -> BoxedResult<'a, (Vec<KeyContent>, Receipt)> {
+        Box::pin(async move {
+            let read = async || {
+                let mut encode = |_| Ok((&*script::READ, self.encode(keys, options)));
+                let (reply, receipt) = self.runner.run_numbered(caller, (&keys[0], Access::Grant), &mut encode).await?;
+                match reply? {
+                    Reply::Array(states) if states.len() == keys.len() => {
+                        Ok((states.into_iter().map(KeyContent::parse).collect::<Result<Vec<_>>>()?, receipt))
+                    }
+                    _ => Err::<_, StoreError>(unexpected_reply()),
                 }
-                _ => Err::<_, StoreError>(unexpected_reply()),
+            };
+            let (contents, receipt) = read().await?;
+            if receipt.numbering != Numbering::Failed {
+                return Ok((contents, receipt));
             }
-        };
-        let (contents, receipt) = read().await?;
-        if receipt.numbering != Numbering::Failed {
-            return Ok((contents, receipt));
-        }
-        // A low counter may mean that the slot has been away, and must not be raised before its round.
-        caller.refresh_slots(keys[0].lock_name()).await;
-        // In a slot that is being moved, the counter can be on the other master. Otherwise this shows why it was refused.
-        let number = self.take_number(caller, &keys[0]).await?;
-        let (contents, receipt) = read().await?;
-        if matches!(receipt.numbering, Numbering::Number(_)) {
-            return Ok((contents, receipt));
-        }
-        Ok((contents, self.runner.receipt(receipt.epoch, &keys[0], number)))
+            // A low counter may mean that the slot has been away, and must not be raised before its round.
+            caller.refresh_slots(keys[0].lock_name()).await;
+            // In a slot that is being moved, the counter can be on the other master. Otherwise this shows why it was refused.
+            let number = self.take_number(caller, &keys[0]).await?;
+            let (contents, receipt) = read().await?;
+            if matches!(receipt.numbering, Numbering::Number(_)) {
+                return Ok((contents, receipt));
+            }
+            Ok((contents, self.runner.receipt(receipt.epoch, &keys[0], number)))
+        })
     }
 
-    async fn take_number(&self, caller: &impl Caller, key: &LockKey) -> Result<u64> {
+    async fn take_number(&self, caller: &LinkCaller, key: &LockKey) -> Result<u64> {
         let runner = self.runner;
         let slot = runner.key_layout().counter_slot(key);
         let admitted = runner.admit(caller, key.lock_name(), Access::Grant).await?;
@@ -134,7 +137,7 @@ impl KeyReader<'_> {
     /// epoch has ended for the key, because its recovery does not know of the write.
     pub async fn read_after_write(
         &self,
-        caller: &impl Caller,
+        caller: &LinkCaller,
         key: &LockKey,
         epoch: &WriteEpoch,
     ) -> Result<Option<(KeyContent, Receipt)>> {
@@ -170,7 +173,7 @@ impl KeyReader<'_> {
     /// Like [`Self::read_after_write`], and records the state. Returns whether there was one.
     pub async fn record_after_write(
         &self,
-        caller: &impl Caller,
+        caller: &LinkCaller,
         key: &LockKey,
         epoch: &WriteEpoch,
         origin: Origin,
@@ -182,13 +185,13 @@ impl KeyReader<'_> {
 
 impl ScriptRunner {
     /// Like [`Self::run_numbered`], but reads the key under a number if the script could take none.
-    pub async fn run_admitted<C: Caller>(
+    pub async fn run_admitted(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         (key, access): (&LockKey, Access),
-        encode: impl FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
+        mut encode: impl FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
     ) -> Result<(Result<Reply>, Receipt)> {
-        let (reply, mut receipt) = self.run_numbered(caller, (key, access), encode).await?;
+        let (reply, mut receipt) = self.run_numbered(caller, (key, access), &mut encode).await?;
         // In a slot that is being moved, the script may have run without its counter.
         if let (Numbering::Failed, Some(epoch)) = (receipt.numbering, &receipt.epoch)
             && caller.is_cluster()

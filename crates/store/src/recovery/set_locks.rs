@@ -7,12 +7,10 @@ use futures_util::future::try_join_all;
 use lockgate_core::domain::{Db, LockKey, SetNxExpiry};
 use lockgate_core::recovery::{KeyState, Origin, is_snapshot};
 use lockgate_resp::commands::lock_args::LockListArgs;
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 
 use super::RecoveryStore;
-use crate::any_caller::TypeErasedCaller;
-use crate::error::{Result, unexpected_reply};
+use crate::error::{BoxedResult, Result, unexpected_reply};
 use crate::plain::call;
 use crate::reply::Reply;
 use crate::scan::{KeySelection, MAX_SCAN_COUNT, ScanRequest};
@@ -33,25 +31,31 @@ pub struct Replacement<'a> {
 
 impl RecoveryStore<'_> {
     /// Returns the lock's new lease, or `None` if it does not have the expected value.
-    pub async fn replace(&self, caller: &impl Caller, replacement: &Replacement<'_>) -> Result<Option<SetNxExpiry>> {
-        let Replacement { key, expected, value, lease } = *replacement;
-        let options = match lease {
-            None => vec!["KEEPTTL".to_owned()],
-            Some(SetNxExpiry::Never) => Vec::new(),
-            Some(SetNxExpiry::AfterMs(ms)) => vec!["PX".to_owned(), ms.to_string()],
-            Some(SetNxExpiry::AtUnixMs(at_ms)) => vec!["PXAT".to_owned(), at_ms.to_string()],
-        };
-        let args: Vec<&[u8]> = [expected, value].into_iter().chain(options.iter().map(String::as_bytes)).collect();
-        let encode = |_| Ok((&*script::REPLACE, ScriptArgs::new(&[&key.name], &args).with_only_first_key_needed()));
-        let (reply, receipt) = self.runner.run_admitted(caller, (key, Access::Grant), encode).await?;
-        let lease = match reply?.as_array()? {
-            [] => return Ok(None),
-            [Reply::Integer(-1)] => SetNxExpiry::Never,
-            [Reply::Integer(pttl)] => SetNxExpiry::AfterMs(u64::try_from(*pttl).unwrap_or(0)),
-            _ => return Err(unexpected_reply()),
-        };
-        self.runner.recorder(&receipt).set_nx(key, value, lease)?;
-        Ok(Some(lease))
+    pub fn replace<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        replacement: &'a Replacement<'a>,
+    ) -> BoxedResult<'a, Option<SetNxExpiry>> {
+        Box::pin(async move {
+            let Replacement { key, expected, value, lease } = *replacement;
+            let options = match lease {
+                None => vec!["KEEPTTL".to_owned()],
+                Some(SetNxExpiry::Never) => Vec::new(),
+                Some(SetNxExpiry::AfterMs(ms)) => vec!["PX".to_owned(), ms.to_string()],
+                Some(SetNxExpiry::AtUnixMs(at_ms)) => vec!["PXAT".to_owned(), at_ms.to_string()],
+            };
+            let args: Vec<&[u8]> = [expected, value].into_iter().chain(options.iter().map(String::as_bytes)).collect();
+            let encode = |_| Ok((&*script::REPLACE, ScriptArgs::new(&[&key.name], &args).with_only_first_key_needed()));
+            let (reply, receipt) = self.runner.run_admitted(caller, (key, Access::Grant), encode).await?;
+            let lease = match reply?.as_array()? {
+                [] => return Ok(None),
+                [Reply::Integer(-1)] => SetNxExpiry::Never,
+                [Reply::Integer(pttl)] => SetNxExpiry::AfterMs(u64::try_from(*pttl).unwrap_or(0)),
+                _ => return Err(unexpected_reply()),
+            };
+            self.runner.recorder(&receipt).set_nx(key, value, lease)?;
+            Ok(Some(lease))
+        })
     }
 
     /// The databases that have keys. Without `INFO`, there are none.
@@ -74,7 +78,7 @@ impl RecoveryStore<'_> {
             ScanRequest { db, args: &args, select: &select, has_collections: false, may_omit: &|_| true, access: None };
         let mut cursor = 0;
         loop {
-            let (next_cursor, mut keys) = request.scan_keys(&TypeErasedCaller::new(service.clone()), cursor).await?;
+            let (next_cursor, mut keys) = request.scan_keys(service, cursor).await?;
             keys.retain(|key| self.runner.leases.is_set_lock(key));
             for keys in keys.chunks(KEYS_PER_SCRIPT_MAX) {
                 let adopt = |keys| self.read_and_record(service, keys, take_string);

@@ -9,7 +9,8 @@ use super::source::ScriptSource;
 use crate::companion;
 use crate::error::ErrorKind;
 use crate::reply::send;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::Link;
 use lockgate_upstream::link::scripts::CommandPermission;
 
@@ -38,7 +39,7 @@ impl From<CallError> for TransactionError {
 /// contain the Redis version check. `only_grants` means that the script only acquires locks, so it cannot succeed without free memory.
 pub(super) async fn run_if_server_writable(
     source: &ScriptSource,
-    caller: &impl Caller,
+    caller: &LinkCaller,
     args: &ScriptArgs,
     only_grants: bool,
 ) -> Result<Vec<u8>, CallError> {
@@ -81,7 +82,7 @@ pub(super) async fn run_if_server_writable(
 
 /// Sends the request `script` in a transaction through `bound`, a caller bound to `link`, and returns the script's reply.
 async fn run_in_transaction(
-    bound: &impl Caller,
+    bound: &LinkCaller,
     link: &Link,
     key: &[u8],
     script: Vec<u8>,
@@ -122,14 +123,14 @@ async fn run_in_transaction(
 }
 
 /// Returns the error reply if the server of `key` refuses plain writes. Runs before the script is sent.
-async fn check_writable_before_script(caller: &impl Caller, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
+async fn check_writable_before_script(caller: &LinkCaller, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
     let checked = probe_write_refusal(caller, key).await;
     checked.map_err(|(CallError::Unavailable(reason) | CallError::Lost(reason))| CallError::Unavailable(reason))
 }
 
 /// Returns the script's `reply` if the server still accepts plain writes. Otherwise the call fails as if its reply had been lost: the
 /// client gets no grant, and the lock engine undoes whatever the script wrote.
-async fn check_writable_after_script(caller: &impl Caller, key: &[u8], reply: Vec<u8>) -> Result<Vec<u8>, CallError> {
+async fn check_writable_after_script(caller: &LinkCaller, key: &[u8], reply: Vec<u8>) -> Result<Vec<u8>, CallError> {
     if reply.starts_with(b"-") {
         return Ok(reply);
     }
@@ -146,7 +147,7 @@ async fn check_writable_after_script(caller: &impl Caller, key: &[u8], reply: Ve
 /// Sends a no-op write, and returns the error if the server refuses writes. Tries several commands until the user may run one. Their
 /// arguments can be invalid, because the server refuses writes before it parses arguments. The first command names the lock key, so it
 /// reaches the lock's master even during a slot migration.
-async fn probe_write_refusal(caller: &impl Caller, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
+async fn probe_write_refusal(caller: &LinkCaller, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
     // The last is the wording of Kvrocks.
     const BAD_ARGUMENTS: [&[u8]; 3] =
         [b"-ERR value is not an integer", b"-ERR syntax error", b"-ERR not started as an integer"];
@@ -173,6 +174,9 @@ mod tests {
     use std::rc::Rc;
 
     use futures_util::FutureExt;
+    use futures_util::future::LocalBoxFuture;
+    use lockgate_upstream::call::CallResult;
+    use lockgate_upstream::call::caller::CustomLink;
 
     use super::*;
     use crate::script::RENEW;
@@ -180,19 +184,19 @@ mod tests {
     const ACCEPTED: &str = "-ERR value is not an integer or out of range\r\n";
     const REFUSED: &str = "-NOREPLICAS Not enough good replicas to write.\r\n";
 
-    /// A caller that returns canned replies in order and has no link for transactions.
+    /// Returns canned replies in order, and allows no transactions.
     #[derive(Clone)]
     struct CannedReplies(Rc<RefCell<std::vec::IntoIter<&'static str>>>);
 
-    impl Caller for CannedReplies {
-        fn call(&self, _request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
-            std::future::ready(Ok(self.0.borrow_mut().next().expect("a request too many").into()))
+    impl CustomLink for CannedReplies {
+        fn call(&self, _request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
+            Box::pin(std::future::ready(Ok(self.0.borrow_mut().next().expect("a request too many").into())))
         }
     }
 
     fn renew(replies: &[&'static str]) -> Result<String, CallError> {
-        let caller = CannedReplies(Rc::new(RefCell::new([&["+REDIS6\r\n"], replies].concat().into_iter())));
-        let reply = RENEW.run(&caller, &[b"k"], &[]).now_or_never().unwrap()?;
+        let link = CannedReplies(Rc::new(RefCell::new([&["+REDIS6\r\n"], replies].concat().into_iter())));
+        let reply = RENEW.run(&link.caller(), &[b"k"], &[]).now_or_never().unwrap()?;
         Ok(String::from_utf8(reply).unwrap())
     }
 

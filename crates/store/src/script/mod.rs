@@ -12,7 +12,8 @@ use std::sync::{LazyLock, OnceLock};
 use crate::probe::{NO_WRITES_PROBE_SCRIPT, PROBE_SCRIPT};
 pub(crate) use args::{FieldWriter, ScriptArgs};
 use lockgate_resp::protocol::number::parse_length_line;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 use min_replicas::{REDIS_6_CHECK_FILE, REDIS_6_DETECTED_REPLIES};
 use source::ScriptSource;
 
@@ -59,13 +60,13 @@ impl Script {
     }
 
     /// Runs the script and returns its raw reply.
-    pub async fn run(&self, caller: &impl Caller, keys: &[&[u8]], args: &[&[u8]]) -> Result<Vec<u8>, CallError> {
+    pub async fn run(&self, caller: &LinkCaller, keys: &[&[u8]], args: &[&[u8]]) -> Result<Vec<u8>, CallError> {
         self.run_with_encoded_args(caller, &ScriptArgs::new(keys, args)).await
     }
 
     pub(crate) async fn run_with_encoded_args(
         &self,
-        caller: &impl Caller,
+        caller: &LinkCaller,
         args: &ScriptArgs,
     ) -> Result<Vec<u8>, CallError> {
         let link = (self.effect != ScriptEffect::Reads).then(|| caller.link_for_key(args.first_key())).flatten();

@@ -2,7 +2,8 @@
 
 use std::rc::Rc;
 
-use lockgate_upstream::call::{Admission, Caller};
+use lockgate_upstream::call::Admission;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::epoch::WriteEpoch;
 use lockgate_upstream::link::Link;
 
@@ -22,7 +23,7 @@ pub(super) enum RequestForm {
 impl RequestForm {
     /// `calls` must not be empty.
     #[inline]
-    pub fn choose(runner: &ScriptRunner, caller: &impl Caller, calls: &[BatchScriptCall<'_>]) -> RequestForm {
+    pub fn choose(runner: &ScriptRunner, caller: &LinkCaller, calls: &[BatchScriptCall<'_>]) -> RequestForm {
         if calls.iter().all(|call| needs_no_script(runner, call))
             && let Some(form) = RequestForm::set_commands(runner, caller, &calls[0])
         {
@@ -32,7 +33,7 @@ impl RequestForm {
     }
 
     /// `None` unless the commands can be sent at once, in their client's pipeline.
-    fn set_commands(runner: &ScriptRunner, caller: &impl Caller, first: &BatchScriptCall<'_>) -> Option<RequestForm> {
+    fn set_commands(runner: &ScriptRunner, caller: &LinkCaller, first: &BatchScriptCall<'_>) -> Option<RequestForm> {
         let link = caller.pipelined_link()?;
         let is_ready = !runner.capabilities.is_probing()
             && can_read_by_commands(runner, &link, first.key)

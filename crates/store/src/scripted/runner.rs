@@ -15,7 +15,7 @@ use super::encode::clock_estimate_us;
 use super::record::ReplyRecorder;
 use crate::change_hints::ChangeHints;
 use crate::companion::KeyLayout;
-use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
+use crate::error::{BoxedResult, ErrorKind, Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
 use crate::freezes::Freezes;
 use crate::grant_gate::{NO_PERMIT_REASON, PERMIT_TIMEOUT};
@@ -24,7 +24,8 @@ use crate::lease_registry::{LeaseRegistry, Numbering, Receipt};
 use crate::reply::Reply;
 use crate::script::{FieldWriter, Script, ScriptArgs, split_numbered_reply};
 use crate::transition::{BatchReplies, ScriptReply};
-use lockgate_upstream::call::{Admission, CallError, Caller};
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::call::{Admission, CallError};
 use lockgate_upstream::capabilities::{Capabilities, Capability, is_cross_slot_error};
 use lockgate_upstream::epoch::{AdmissionError, Epoch, WriteEpoch};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
@@ -68,8 +69,8 @@ pub enum Access {
 }
 
 /// A caller that is pinned to a master on which lock scripts may run.
-pub struct Admitted<C> {
-    pub caller: C,
+pub struct Admitted {
+    pub caller: LinkCaller,
     /// `None` without recovery, and for an [`Access::ExistingHold`] that has not waited.
     pub epoch: Option<WriteEpoch>,
     pub was_held_back: bool,
@@ -86,7 +87,7 @@ pub struct SendConditions {
 impl SendConditions {
     /// Fails if the call on `key` was held back, and nobody waits for it any more.
     #[inline]
-    pub fn ensure_not_abandoned(self, caller: &impl Caller, key: &LockKey) -> Result<()> {
+    pub fn ensure_not_abandoned(self, caller: &LinkCaller, key: &LockKey) -> Result<()> {
         if self.was_held_back && caller.check_abandoned(key) { Err(abandoned_error().into()) } else { Ok(()) }
     }
 }
@@ -98,7 +99,7 @@ pub fn abandoned_error() -> CallError {
 
 impl ScriptRunner {
     /// Pins `caller` to one connection, and checks that master's replication ID, which may raise the fence floor.
-    pub async fn pin_to_identified_master<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<C> {
+    pub async fn pin_to_identified_master(&self, caller: &LinkCaller, key: &[u8]) -> Result<LinkCaller> {
         let caller = caller.pin_to_link();
         if let Some(info) = caller.identify_master(key).await? {
             self.observe_replication_info(&info)?;
@@ -107,7 +108,7 @@ impl ScriptRunner {
     }
 
     /// Like [`Self::pin_to_identified_master`], and waits until the master's epoch is open.
-    pub async fn admit<C: Caller>(&self, unpinned: &C, key: &[u8], access: Access) -> Result<Admitted<C>> {
+    pub async fn admit(&self, unpinned: &LinkCaller, key: &[u8], access: Access) -> Result<Admitted> {
         let mut waiting_since = None;
         for _ in 0..ADMISSION_ATTEMPTS_MAX {
             let caller = match self.pin_to_identified_master(unpinned, key).await {
@@ -158,7 +159,7 @@ impl ScriptRunner {
     /// Waits until `epoch` is open or has been left. Returns `false` if the call may run without that.
     async fn wait_for_epoch(
         &self,
-        caller: &impl Caller,
+        caller: &LinkCaller,
         key: &[u8],
         epoch: &Arc<Epoch>,
         access: Access,
@@ -267,7 +268,7 @@ impl ScriptRunner {
 
     /// Learns from a script's error what the upstream lacks. Returns whether the script has not run, and would now be sent differently.
     #[cold]
-    fn learn_from(&self, error: &StoreError, caller: &impl Caller) -> bool {
+    fn learn_from(&self, error: &StoreError, caller: &LinkCaller) -> bool {
         let StoreError::Refused(refusal) = error else { return false };
         if matches!(refusal.kind(), ErrorKind::DeniedInScript | ErrorKind::CommandDenied) {
             self.capabilities.probes_requested.notify_one();
@@ -296,11 +297,11 @@ impl ScriptRunner {
 
     /// Runs the script that `encode` returns on the master of `key`, once that is admitted. `encode` must read the fence floor
     /// itself, because it is called again if the script could not be sent. The script's effect gets a number if one can be taken.
-    pub async fn run_numbered<C: Caller>(
+    pub async fn run_numbered(
         &self,
-        caller: &C,
+        caller: &LinkCaller,
         (key, access): (&LockKey, Access),
-        mut encode: impl FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
+        encode: &mut dyn FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
     ) -> Result<(Result<Reply>, Receipt)> {
         let (position, mut is_retry) = (caller.pipeline_position(), false);
         loop {
@@ -350,8 +351,13 @@ impl ScriptRunner {
     }
 
     /// Runs `script` and parses its reply. An error reply from the upstream is returned as `Err`.
-    pub async fn run(&self, script: &Script, caller: &impl Caller, args: &ScriptArgs) -> Result<Reply> {
-        self.parse_reply(&script.run_with_encoded_args(caller, args).await?)
+    pub fn run<'a>(
+        &'a self,
+        script: &'a Script,
+        caller: &'a LinkCaller,
+        args: &'a ScriptArgs,
+    ) -> BoxedResult<'a, Reply> {
+        Box::pin(async move { self.parse_reply(&script.run_with_encoded_args(caller, args).await?) })
     }
 
     fn parse_reply(&self, raw: &[u8]) -> Result<Reply> {

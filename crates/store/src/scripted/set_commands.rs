@@ -8,7 +8,7 @@ use lockgate_core::domain::{LockKey, SetNxExpiry};
 use lockgate_core::locks::ValueSpec;
 use lockgate_core::recovery::Origin;
 use lockgate_resp::protocol::args::encode_command;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
 use lockgate_upstream::epoch::WriteEpoch;
 use lockgate_upstream::link::Link;
 use tokio::sync::oneshot;
@@ -23,7 +23,7 @@ use crate::transition::{BatchOperation, BatchReplies, BatchScriptCall, ScriptRep
 /// Initial buffer size for each call.
 const BUFFER_BYTES_PER_CALL: usize = 128;
 
-impl<C: Caller> ScriptedStore<'_, C> {
+impl ScriptedStore<'_> {
     /// Returns the replies that the script would give. `link` is that of the caller's pipeline position.
     pub(super) async fn run_set_commands(
         &self,

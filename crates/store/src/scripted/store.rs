@@ -8,7 +8,6 @@ use super::decode::{ScriptReplyDecoder, ended_value, error_for_non_lock_reply, p
 use super::encode::{KnownLockState, ScriptEncoder, extend_script_args, read_holder_script, renew_script_args};
 use super::form::RequestForm;
 use super::runner::{Access, ScriptRunner, SendConditions, abandoned_error};
-use crate::any_caller::TypeErasedCaller;
 use crate::error::{Result, StoreError};
 use crate::group::{HoldSelection, LockHolds, asks_for_group_keys, shows_group};
 use crate::lease_registry::Receipt;
@@ -25,7 +24,8 @@ use lockgate_core::locks::ValueSpec;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::recovery::Release;
 use lockgate_core::value::{mode_of, owner_of};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::MovePolicy;
 
 /// Maximum number of lock calls in one batch script. The script blocks the upstream for about 3 µs per call.
@@ -33,14 +33,14 @@ pub const MAX_BATCH_CALLS: usize = 64;
 
 /// Runs each lock operation as one Lua script. A script that can issue a fence is encoded only after the master has been identified,
 /// because detecting a failover raises the fence floor.
-pub(crate) struct ScriptedStore<'a, C> {
+pub(crate) struct ScriptedStore<'a> {
     pub encoder: &'a ScriptEncoder,
     pub decoder: &'a ScriptReplyDecoder,
     pub runner: &'a Arc<ScriptRunner>,
-    pub caller: &'a C,
+    pub caller: &'a LinkCaller,
 }
 
-impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
+impl<'a> LockStore<'a> for &'a ScriptedStore<'_> {
     async fn acquire(self, input: &'a GrantInput<'a>, attempt: &'a AcquireAttempt) -> Result<AcquireScriptReply> {
         if !attempt.value_spec.mode().is_exclusive() {
             self.runner.groups.insert(input.key);
@@ -182,7 +182,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     }
 
     async fn list_locks(self, request: &'a ScanRequest<'a>) -> Result<LockScanPage> {
-        request.scan_locks(TypeErasedCaller::new(self.caller.clone())).await
+        request.scan_locks(self.caller).await
     }
 
     async fn read_holds(self, key: &'a LockKey, selection: HoldSelection) -> Result<LockHolds> {
@@ -193,7 +193,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let mut reply = self.runner.run(&script::READ_GROUP, self.caller, &args).await?;
         if asks_for_group_keys(&reply) {
             args.move_policy = MovePolicy::Wait;
-            reply = Box::pin(self.runner.run(&script::READ_GROUP, self.caller, &args)).await?;
+            reply = self.runner.run(&script::READ_GROUP, self.caller, &args).await?;
         }
         LockHolds::parse(&reply)
     }
@@ -209,7 +209,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     }
 }
 
-impl<C: Caller> ScriptedStore<'_, C> {
+impl ScriptedStore<'_> {
     /// Starting a script, reading the clock and writing the fence counter are most of a lock's cost on the upstream, and are done only once here.
     async fn run_shared_script(&self, calls: &[BatchScriptCall<'_>], context: ScriptContext) -> Result<BatchReplies> {
         let mut has_frozen_key = false;

@@ -1,13 +1,15 @@
-//! The `Caller` implementation that sends single commands over shared links.
+//! The handle that sends single commands over shared links.
 
 use std::cell::RefCell;
+use std::future::ready;
 use std::rc::Rc;
 
 use super::identify::query_master_identity;
-use super::{AbandonCheck, Admission, BindToRunError, Caller, ServerRun};
+use super::{AbandonCheck, Admission, BindToRunError, ServerRun};
 use crate::cluster::NO_SLOT_MAP_REASON;
 use crate::cluster::move_probe::MoveProbe;
 use crate::cluster::slot::Slot;
+use crate::cluster::state::ClusterState;
 use crate::connect::LinkKey;
 use crate::epoch::{AdmissionError, Epoch, SlotState, WriteEpoch};
 use crate::link::reply_slot::ExpectedReplies::{InOrder, Independent};
@@ -19,18 +21,22 @@ use crate::links::pools::{Lane, LinkPool};
 use crate::links::replicas::ReplicaWaitOutcome;
 use crate::links::{ClusterNodes, LinkOrUnavailable, ServerLinks, UpstreamUnavailable};
 use crate::router::Router;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{Either, LocalBoxFuture};
 use lockgate_core::domain::{Db, LockKey, ReplicaRequirement};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 
-/// Sends single commands over the shared links of one pool.
+/// Sends commands to the upstream as one user and in one database. Cheap to clone, and bound to its worker thread.
+///
+/// [`call`](Self::call) sends its command immediately, not when its future is first polled, so commands run in the order of the calls.
+/// Dropping the future does not cancel the command.
 #[derive(Clone)]
 pub struct LinkCaller {
     target: CallTarget,
     /// The link on which the first command is sent, so that it stays in order with the client's other pipelined commands.
     pipelined_link: Option<PipelinedLink>,
-    /// If set, every command uses this link; see [`Caller::pin_to_link`].
+    /// If set, every command uses this link; see [`Self::pin_to_link`].
     pinned_link: Option<Rc<Link>>,
     /// Takes the place of `pinned_link` in a cluster: how many epochs the node had left when the caller was pinned.
     pinned_epochs_left: Option<u64>,
@@ -42,11 +48,35 @@ pub struct LinkCaller {
     wait_deadline: Option<Instant>,
 }
 
+/// Resolves to a caller that uses only one open connection, and to the run of the server that this connection reaches.
+pub type BindToRunFuture = LocalBoxFuture<'static, Result<(LinkCaller, ServerRun), BindToRunError>>;
+
+/// A connection to one server that is not among a node's links, such as that of the command line or of a test. Its caller only sends
+/// commands: it identifies no master, waits for no recovery and cannot wait for replicas.
+pub trait CustomLink: 'static {
+    /// See [`LinkCaller::call`].
+    fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult>;
+
+    /// See [`LinkCaller::bind_to_server_run`]. `None` if the link cannot tell the runs of its server apart.
+    fn bind_to_server_run(&self) -> Option<BindToRunFuture> {
+        None
+    }
+
+    /// A caller that sends its commands on a clone of this link.
+    fn caller(&self) -> LinkCaller
+    where
+        Self: Clone,
+    {
+        LinkCaller::new(CallTarget::Custom(Rc::new(self.clone())))
+    }
+}
+
 #[derive(Clone)]
 enum CallTarget {
     Fixed(Rc<ServerLinks>, Rc<LinkPool>),
     /// Whichever server is the master when a command is sent.
     CurrentMaster(Rc<MasterTracker>),
+    Custom(Rc<dyn CustomLink>),
 }
 
 struct MasterTracker {
@@ -58,9 +88,10 @@ struct MasterTracker {
 }
 
 impl CallTarget {
-    fn resolve(&self) -> (Rc<ServerLinks>, Rc<LinkPool>) {
+    /// `None` for a custom link.
+    fn resolve(&self) -> Option<(Rc<ServerLinks>, Rc<LinkPool>)> {
         match self {
-            CallTarget::Fixed(links, pool) => (links.clone(), pool.clone()),
+            CallTarget::Fixed(links, pool) => Some((links.clone(), pool.clone())),
             CallTarget::CurrentMaster(tracker) => {
                 let master = tracker.router.master();
                 let mut last = tracker.last_resolved.borrow_mut();
@@ -68,9 +99,24 @@ impl CallTarget {
                     let pool = master.pool(tracker.key.clone()).for_lane(tracker.lane);
                     *last = (master, pool);
                 }
-                last.clone()
+                Some(last.clone())
             }
+            CallTarget::Custom(_) => None,
         }
+    }
+
+    fn links(&self) -> Option<Rc<ServerLinks>> {
+        self.resolve().map(|(links, _)| links)
+    }
+
+    fn cluster_state(&self) -> Option<Arc<ClusterState>> {
+        Some(self.links()?.cluster()?.state().clone())
+    }
+
+    /// The link of a target that does not [resolve](Self::resolve).
+    fn custom_link(&self) -> &dyn CustomLink {
+        let CallTarget::Custom(link) = self else { unreachable!("every other target resolves") };
+        &**link
     }
 }
 
@@ -126,20 +172,26 @@ impl LinkCaller {
         }
     }
 
+    /// Returns a caller for the quorum of `masters`. This caller must lead to the first of them.
+    pub fn with_quorum_callers(self, masters: Rc<[LinkCaller]>) -> LinkCaller {
+        LinkCaller { quorum_callers: Some(masters), ..self }
+    }
+
     /// Whether the upstream knows `#!lua flags=…`.
     pub fn has_script_flags(&self) -> bool {
-        self.target.resolve().0.upstream_info().has_script_flags()
+        self.target.links().is_some_and(|links| links.upstream_info().has_script_flags())
     }
 
     /// Makes the caller stay with the current master, even after a failover.
     pub fn pin_to_current_master(&mut self) {
-        let (links, pool) = self.target.resolve();
-        self.target = CallTarget::Fixed(links, pool);
+        if let Some((links, pool)) = self.target.resolve() {
+            self.target = CallTarget::Fixed(links, pool);
+        }
     }
 
     /// The epoch of the master for `key`, if that master is identified on an open link, and the key's slot is not moving. Sends nothing.
     pub fn identified_epoch(&self, key: &[u8]) -> Option<WriteEpoch> {
-        let (links, pool) = self.target.resolve();
+        let (links, pool) = self.target.resolve()?;
         let pinned = self.pin_to_link();
         match pinned.admission(key) {
             Admission::Epoch(epoch) if epoch.is_moving(key) => None,
@@ -150,7 +202,7 @@ impl LinkCaller {
 
     /// The link for the next command, if it is open and leads to one server instead of a cluster.
     pub fn open_server_link(&self) -> Option<Rc<Link>> {
-        let (links, pool) = self.target.resolve();
+        let (links, pool) = self.target.resolve()?;
         let link = links.cluster().is_none().then(|| self.link_for_next_command(&links, &pool))?;
         link.ok().filter(|link| link.is_open())
     }
@@ -158,12 +210,17 @@ impl LinkCaller {
     /// Handles a `link` that leads to another server than the master of `epoch`. Either may be the one that has the address now.
     pub fn replace_stale_links(&self, link: &Link, epoch: &Epoch) {
         link.retire();
-        self.target.resolve().0.on_replica_role_seen(Some(epoch.identity.run_id.as_bytes().into()));
+        if let Some(links) = self.target.links() {
+            links.on_replica_role_seen(Some(epoch.identity.run_id.as_bytes().into()));
+        }
     }
 
-    /// A timer for how long a command may wait for an unavailable master (`links.hold`).
+    /// A timer for how long a command may wait for an unavailable master (`links.hold`). On a custom link, no command waits.
     pub fn hold_timer(&self) -> tokio::time::Sleep {
-        self.target.resolve().0.reachability.recovery_wait_timer()
+        match self.target.links() {
+            Some(links) => links.reachability.recovery_wait_timer(),
+            None => tokio::time::sleep(Duration::ZERO),
+        }
     }
 
     /// Returns a caller that pipelines its first command on `link`, and the pipeline state of that command.
@@ -221,39 +278,32 @@ impl LinkCaller {
         let link = (!(is_identified && pool.has_open_link())).then(|| node.shared.pick_link(&pool))?;
         (!is_identified || link.as_ref().is_ok_and(|link| !link.is_open())).then_some((node, link))
     }
-}
 
-/// The cluster node that serves `key`, and that node's pool with the same link key and lane as `pool`.
-fn pool_for_key(cluster: &dyn ClusterNodes, pool: &LinkPool, key: &[u8]) -> Option<(Rc<ServerLinks>, Rc<LinkPool>)> {
-    cluster.apply_latest_slot_map();
-    let node = cluster.cached_master_for_key(key)?;
-    let pool = node.shared.equivalent_pool(pool);
-    Some((node, pool))
-}
-
-fn epochs_left(links: &ServerLinks) -> Option<u64> {
-    links.epoch_gate().map(|gate| gate.left_count())
-}
-
-impl Caller for LinkCaller {
-    fn quorum_callers(&self) -> Option<&[Self]> {
+    /// One caller per master if the upstream is a quorum of independent masters. `self` sends to the first master, which holds the data.
+    pub fn quorum_callers(&self) -> Option<&[Self]> {
         self.quorum_callers.as_deref()
     }
 
-    fn logged_in_user(&self) -> Option<&[u8]> {
+    /// The upstream user as which a client has logged in. `None` without a login, and for Lockgate's own calls.
+    pub fn logged_in_user(&self) -> Option<&[u8]> {
         let CallTarget::CurrentMaster(tracker) = &self.target else { return None };
         let crate::connect::Identity::Named(credentials) = &tracker.key.identity else { return None };
         Some(credentials.user_or_default())
     }
 
-    fn is_cluster(&self) -> bool {
-        self.target.resolve().0.cluster().is_some()
+    /// Whether the caller routes its commands to the nodes of a cluster.
+    pub fn is_cluster(&self) -> bool {
+        self.target.links().is_some_and(|links| links.cluster().is_some())
     }
 
-    fn bind_to_server_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindToRunError>> + 'static {
-        let (links, pool) = self.target.resolve();
+    /// Waits for an open connection. Resolves to a caller that uses only that connection, and to the server's run ID and observed uptime.
+    pub fn bind_to_server_run(&self) -> BindToRunFuture {
+        let Some((links, pool)) = self.target.resolve() else {
+            let bound = self.target.custom_link().bind_to_server_run();
+            return bound.unwrap_or_else(|| Box::pin(ready(Ok((self.clone(), ServerRun::default())))));
+        };
         let is_data_master = self.is_data_master;
-        async move {
+        Box::pin(async move {
             // Try twice: a link that was opened while the server was busy has no run ID, and has to be replaced.
             for _ in 0..2 {
                 let link =
@@ -275,10 +325,11 @@ impl Caller for LinkCaller {
                 }
             }
             Err(BindToRunError::Unavailable("no link could be opened".into()))
-        }
+        })
     }
 
-    fn pipeline_position(&self) -> Option<Rc<PipelinePosition>> {
+    /// The pipeline state of the next command; `None` unless client commands may be sent behind it before its reply arrives.
+    pub fn pipeline_position(&self) -> Option<Rc<PipelinePosition>> {
         if self.is_data_master {
             let position = Rc::<PipelinePosition>::default();
             position.forbid_retry();
@@ -287,16 +338,18 @@ impl Caller for LinkCaller {
         self.next_pipelined_link().map(|pipelined| pipelined.position.clone())
     }
 
-    fn pipelined_link(&self) -> Option<Rc<Link>> {
+    /// The link of the caller's [pipeline position](Self::pipeline_position), which can stand for a whole cluster.
+    pub fn pipelined_link(&self) -> Option<Rc<Link>> {
         self.next_pipelined_link().map(|pipelined| pipelined.link.clone())
     }
 
-    fn link_for_key(&self, key: &[u8]) -> Option<Rc<Link>> {
+    /// The connection that the next command on `key` would use. In a cluster it leads to the key's node.
+    pub fn link_for_key(&self, key: &[u8]) -> Option<Rc<Link>> {
         if let Some(pipelined) = self.next_pipelined_link() {
             let Some(stream) = pipelined.link.cluster_router() else { return Some(pipelined.link.clone()) };
             return stream.link_for_key(key).map(|(link, _)| link);
         }
-        let (links, pool) = self.target.resolve();
+        let (links, pool) = self.target.resolve()?;
         match links.cluster() {
             Some(cluster) => {
                 pool_for_key(&**cluster, &pool, key).and_then(|(node, pool)| node.shared.pick_link(&pool).ok())
@@ -305,8 +358,10 @@ impl Caller for LinkCaller {
         }
     }
 
-    fn pin_to_link_for_key(&self, key: &[u8]) -> Option<Self> {
-        let (links, pool) = self.target.resolve();
+    /// Returns a caller that uses only the connection for `key` and follows no cluster redirects, as a transaction requires. Returns `None`
+    /// if there is no connection, if a pinned caller's master has changed, or if the new caller's commands could overtake earlier ones.
+    pub fn pin_to_link_for_key(&self, key: &[u8]) -> Option<Self> {
+        let (links, pool) = self.target.resolve()?;
         let Some(cluster) = links.cluster() else {
             let pinned_link = Some(self.link_for_next_command(&links, &pool).ok()?);
             return Some(LinkCaller { target: CallTarget::Fixed(links, pool), pinned_link, ..self.clone() });
@@ -325,8 +380,11 @@ impl Caller for LinkCaller {
         Some(LinkCaller { pinned_link: Some(link), ..LinkCaller::new(CallTarget::Fixed(node, pool)) })
     }
 
-    fn pin_to_link(&self) -> Self {
-        let (links, pool) = self.target.resolve();
+    /// Returns a caller bound to the link that the next command would use. Once that link is lost or retired, calls fail with
+    /// [`CallError::Unavailable`], because a new link might lead to a different master. Cluster commands still follow redirects, but
+    /// reach only a master whose epoch is open.
+    pub fn pin_to_link(&self) -> Self {
+        let Some((links, pool)) = self.target.resolve() else { return self.clone() };
         if links.cluster().is_some() {
             return LinkCaller { pinned_epochs_left: epochs_left(&links), ..self.clone() };
         }
@@ -337,15 +395,18 @@ impl Caller for LinkCaller {
         LinkCaller { target: CallTarget::Fixed(links, pool), pinned_link, ..self.clone() }
     }
 
-    fn has_lost_link(&self) -> bool {
+    /// Whether the caller is bound to a link that accepts no more commands.
+    pub fn has_lost_link(&self) -> bool {
         self.pinned_link.as_ref().is_some_and(|link| !link.is_usable())
     }
 
-    fn identify_master(&self, key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
-        let (links, pool) = self.target.resolve();
-        let unidentified = self.unidentified_master(&links, &pool, key);
-        let pending =
-            unidentified.map(|(master, link)| Box::pin(query_master_identity(links, master, link, pool.key())));
+    /// Resolves to the raw `INFO replication` of the master for `key`, or to `None` if that reply was already read on the current link.
+    /// Even an open link may need the query, because another command may have opened it to a new master.
+    pub fn identify_master(&self, key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + use<> {
+        let pending = self.target.resolve().and_then(|(links, pool)| {
+            let (master, link) = self.unidentified_master(&links, &pool, key)?;
+            Some(query_master_identity(links, master, link, pool.key()))
+        });
         async move {
             let Some(pending) = pending else { return Ok(None) };
             let unsent = |(CallError::Unavailable(why) | CallError::Lost(why))| CallError::Unavailable(why);
@@ -353,8 +414,9 @@ impl Caller for LinkCaller {
         }
     }
 
-    fn admission(&self, key: &[u8]) -> Admission {
-        let (links, pool) = self.target.resolve();
+    /// The epoch of the master for `key`. Call [`Self::identify_master`] first.
+    pub fn admission(&self, key: &[u8]) -> Admission {
+        let Some((links, pool)) = self.target.resolve() else { return Admission::Ungated };
         if links.epoch_gate().is_none() {
             return Admission::Ungated;
         }
@@ -377,8 +439,10 @@ impl Caller for LinkCaller {
         epoch.map_or(Admission::Unidentified, Admission::Epoch)
     }
 
-    fn wait_for_epoch(&self, key: &[u8], epoch: Arc<Epoch>) -> LocalBoxFuture<'static, Result<(), AdmissionError>> {
-        let ((links, _), link) = (self.target.resolve(), self.pinned_link.clone());
+    /// Waits until `epoch` is open, or until the master for `key` has to be identified again.
+    pub fn wait_for_epoch(&self, key: &[u8], epoch: Arc<Epoch>) -> LocalBoxFuture<'static, Result<(), AdmissionError>> {
+        let Some(links) = self.target.links() else { return Box::pin(ready(Ok(()))) };
+        let link = self.pinned_link.clone();
         let node = links.cluster().and_then(|cluster| cluster.cached_master_for_key(key));
         Box::pin(async move {
             let (Some(gate), master) = (links.epoch_gate(), node.as_ref().unwrap_or(&links)) else { return Ok(()) };
@@ -399,24 +463,28 @@ impl Caller for LinkCaller {
         })
     }
 
-    fn with_abandon_check(self, check: AbandonCheck) -> Self {
+    /// Returns a caller with `check` in place of its own.
+    pub fn with_abandon_check(self, check: AbandonCheck) -> Self {
         LinkCaller { abandon_check: Some(check), ..self }
     }
 
-    fn check_abandoned(&self, key: &LockKey) -> bool {
+    /// Runs the caller's [`AbandonCheck`], if it has one.
+    pub fn check_abandoned(&self, key: &LockKey) -> bool {
         self.abandon_check.as_ref().is_some_and(|check| check(key))
     }
 
-    fn with_wait_deadline(self, wait_deadline: Option<Instant>) -> Self {
+    /// Returns a caller whose grants stop waiting for the start of the node at `deadline`.
+    pub fn with_wait_deadline(self, wait_deadline: Option<Instant>) -> Self {
         LinkCaller { wait_deadline, ..self }
     }
 
-    fn wait_deadline(&self) -> Option<Instant> {
+    pub fn wait_deadline(&self) -> Option<Instant> {
         self.wait_deadline
     }
 
-    fn wait_for_slot(&self, key: &[u8]) -> LocalBoxFuture<'static, Result<(), CallError>> {
-        let state = self.target.resolve().0.cluster().map(|cluster| cluster.state().clone());
+    /// Waits until the slot of `key` is open, for up to `links.hold`. It may stay closed until an operator finishes its move.
+    pub fn wait_for_slot(&self, key: &[u8]) -> LocalBoxFuture<'static, Result<(), CallError>> {
+        let state = self.target.cluster_state();
         let slot = Slot::for_key(key);
         let hold = self.hold_timer();
         Box::pin(async move {
@@ -429,8 +497,9 @@ impl Caller for LinkCaller {
         })
     }
 
-    fn refresh_slots(&self, key: &[u8]) -> LocalBoxFuture<'static, ()> {
-        let state = self.target.resolve().0.cluster().map(|cluster| cluster.state().clone());
+    /// Resolves when a new poll has closed all slots that have changed so far. Does nothing if the slot of `key` is known to be moving.
+    pub fn refresh_slots(&self, key: &[u8]) -> LocalBoxFuture<'static, ()> {
+        let state = self.target.cluster_state();
         let state = state.filter(|state| state.slots.state_for_key(key) != SlotState::Moving);
         Box::pin(async move {
             if let Some(state) = state {
@@ -439,8 +508,9 @@ impl Caller for LinkCaller {
         })
     }
 
-    fn has_move_ended(&self, key: &[u8]) -> LocalBoxFuture<'static, bool> {
-        let (links, pool) = self.target.resolve();
+    /// Asks the owner of the moving slot of `key` whether it has given up the move. If so, the slot is closed.
+    pub fn has_move_ended(&self, key: &[u8]) -> LocalBoxFuture<'static, bool> {
+        let Some((links, pool)) = self.target.resolve() else { return Box::pin(ready(false)) };
         let sent = links.cluster().and_then(|cluster| {
             let owner = cluster.cached_master_for_key(key)?;
             let (state, address) = (cluster.state().clone(), owner.endpoint().address.clone());
@@ -458,12 +528,16 @@ impl Caller for LinkCaller {
         })
     }
 
-    fn call(&self, request: Vec<u8>) -> impl Future<Output = CallResult> + 'static {
+    /// Sends `request`, one complete RESP command, and resolves to its complete reply.
+    pub fn call(&self, request: Vec<u8>) -> impl Future<Output = CallResult> + use<> {
         self.call_with_policy(request, MovePolicy::Wait)
     }
 
-    fn call_with_policy(&self, request: Vec<u8>, policy: MovePolicy) -> impl Future<Output = CallResult> + 'static {
-        let (links, pool) = self.target.resolve();
+    /// Like [`Self::call`], for a command that a cluster treats by `policy`.
+    pub fn call_with_policy(&self, request: Vec<u8>, policy: MovePolicy) -> impl Future<Output = CallResult> + use<> {
+        let Some((links, pool)) = self.target.resolve() else {
+            return Either::Right(self.target.custom_link().call(request));
+        };
         // A session orders its lock calls' replies itself. One that waited for a hanging master would hold up its owner's next call.
         let replies = if self.next_pipelined_link().is_some() { Independent } else { InOrder(1) };
         let link = self.take_link_for_next_command(&links, &pool);
@@ -472,28 +546,46 @@ impl Caller for LinkCaller {
         if let Some(cluster) = marked.as_deref().and_then(Link::cluster_router) {
             cluster.set_move_policy(policy);
         }
-        reply
+        Either::Left(reply)
     }
 
-    fn call_in_pipeline(&self, requests: &[u8], count: u32) -> Option<impl Future<Output = CallResult> + use<>> {
+    /// Sends `count` admitted commands at the caller's [pipeline position](Self::pipeline_position), and resolves to all their replies. They are
+    /// not retried, so the client's next commands can follow at once. Returns `None`, and sends nothing, if there is no such position.
+    pub fn call_in_pipeline(&self, requests: &[u8], count: u32) -> Option<impl Future<Output = CallResult> + use<>> {
         self.next_pipelined_link()?.position.mark_no_retry_needed();
-        let (links, pool) = self.target.resolve();
+        let (links, pool) = self.target.resolve()?;
         let link = self.take_link_for_next_command(&links, &pool);
         let epochs_left = epochs_left(&links);
         Some(call_several_on_link(links, link, requests, InOrder(count), epochs_left))
     }
 
-    fn wait_for_replicas(
+    /// Waits until replicas acknowledge all earlier writes, then reads `key` on the same connection, so no restart can come in between.
+    /// Concurrent calls share one `WAIT`. Resolves to `None` on a custom link.
+    pub fn wait_for_replicas(
         &self,
         key: &[u8],
         replicas: ReplicaRequirement,
-    ) -> impl Future<Output = Result<Option<ReplicaWaitOutcome>, CallError>> + 'static {
-        let (links, pool) = self.target.resolve();
+    ) -> LocalBoxFuture<'static, Result<Option<ReplicaWaitOutcome>, CallError>> {
+        let Some((links, pool)) = self.target.resolve() else { return Box::pin(ready(Ok(None))) };
         let master = match links.cluster() {
             Some(cluster) => pool_for_key(&**cluster, &pool, key).map(|(node, _)| node),
             None => Some(links),
         };
         let pending = master.map(|master| master.replica_waits.wait(pool.key().db, key, replicas));
-        async move { pending.ok_or_else(|| CallError::Unavailable(NO_SLOT_MAP_REASON.to_owned()))?.await.map(Some) }
+        Box::pin(async move {
+            pending.ok_or_else(|| CallError::Unavailable(NO_SLOT_MAP_REASON.to_owned()))?.await.map(Some)
+        })
     }
+}
+
+/// The cluster node that serves `key`, and that node's pool with the same link key and lane as `pool`.
+fn pool_for_key(cluster: &dyn ClusterNodes, pool: &LinkPool, key: &[u8]) -> Option<(Rc<ServerLinks>, Rc<LinkPool>)> {
+    cluster.apply_latest_slot_map();
+    let node = cluster.cached_master_for_key(key)?;
+    let pool = node.shared.equivalent_pool(pool);
+    Some((node, pool))
+}
+
+fn epochs_left(links: &ServerLinks) -> Option<u64> {
+    links.epoch_gate().map(|gate| gate.left_count())
 }

@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use futures_util::future::LocalBoxFuture;
+
 use crate::connect::{Identity, LinkKey};
 use crate::epoch::MasterIdentity;
 use crate::link::reply_slot::CallResult;
@@ -19,10 +21,10 @@ pub(super) fn query_master_identity(
     master: Rc<ServerLinks>,
     link: LinkOrUnavailable,
     key: &LinkKey,
-) -> impl Future<Output = CallResult> + use<> {
+) -> LocalBoxFuture<'static, CallResult> {
     let (is_service, db) = (key.identity == Identity::Service, key.db);
     let pending = call_on_link(master.clone(), link.clone(), INFO_REPLICATION_COMMAND);
-    async move {
+    Box::pin(async move {
         let or_as_service = async |reply: Vec<u8>, command| match !is_service && reply.starts_with(b"-NOPERM") {
             true => master.call_as_service(db, command).await.unwrap_or(reply),
             false => reply,
@@ -53,5 +55,5 @@ pub(super) fn query_master_identity(
         master.shared.set_master_identified(true);
         master.shared.epoch.replace(epoch);
         Ok(cluster.record_replication_info(&master.endpoint().address, &info))
-    }
+    })
 }

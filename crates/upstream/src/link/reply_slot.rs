@@ -16,7 +16,7 @@ pub enum CallError {
 }
 
 /// The complete raw reply to one command.
-pub(crate) type CallResult = Result<Vec<u8>, CallError>;
+pub type CallResult = Result<Vec<u8>, CallError>;
 
 /// Size limit of a buffered reply. The largest reply that Lockgate requests is that of `COMMAND DOCS`.
 const REPLY_MAX_BYTES: usize = 64 << 20;

@@ -25,7 +25,6 @@ use lockgate_node::peers::{HistorySearch, RPC_TIMEOUT, RpcOrigin};
 use lockgate_node::reply::{CallResult, array};
 use lockgate_resp::commands::lock_args::HistoryArgs;
 use lockgate_store::{HoldSelection, Store, StoreError};
-use lockgate_upstream::call::Caller;
 
 use super::listing::LockListing;
 use super::name_access::check_readable;
@@ -76,7 +75,7 @@ pub struct HistoryQuery {
 }
 
 impl HistoryQuery {
-    pub async fn run<C: Caller>(&self, ctx: &RequestContext<C>, args: HistoryArgs) -> CallResult {
+    pub async fn run(&self, ctx: &RequestContext, args: HistoryArgs) -> CallResult {
         let (filter, node) = (&Filter::new(ctx.db, args), &self.collector.node);
         let Found { events, mut gaps } =
             if filter.is_glob { self.search(ctx, filter).await? } else { self.read_named_key(ctx, filter).await? };
@@ -89,7 +88,7 @@ impl HistoryQuery {
         Ok(reply::history_reply(&events, &gaps, filter))
     }
 
-    async fn read_named_key<C: Caller>(&self, ctx: &RequestContext<C>, filter: &Filter) -> Result<Found, StoreError> {
+    async fn read_named_key(&self, ctx: &RequestContext, filter: &Filter) -> Result<Found, StoreError> {
         // The read also makes the upstream check that the client may read the key.
         let read = self.read_current_holds(ctx, &filter.key, !ctx.may_see_data);
         let current = match read_unless_down(&self.collector.node.clock, &ctx.client_link, read).await {
@@ -102,7 +101,7 @@ impl HistoryQuery {
         Ok(self.read_key(filter, current, &[]).await)
     }
 
-    async fn search<C: Caller>(&self, ctx: &RequestContext<C>, filter: &Filter) -> Result<Found, StoreError> {
+    async fn search(&self, ctx: &RequestContext, filter: &Filter) -> Result<Found, StoreError> {
         let node = &self.collector.node;
         let deadline = node.clock.now().plus_ms(SEARCH_TIME_MS);
         // No key has this name, but the replies say how far back each node's history reaches.
@@ -126,9 +125,9 @@ impl HistoryQuery {
 
     /// Adds the events of those of `names` that the client may read, as long as they can be among the latest. Returns `false` if it had to
     /// stop at `deadline`.
-    async fn read_keys<C: Caller>(
+    async fn read_keys(
         &self,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         filter: &Filter,
         names: &[(u64, Arc<[u8]>)],
         deadline: MonotonicTime,
@@ -170,9 +169,9 @@ impl HistoryQuery {
     }
 
     /// With `refuses_data`, fails for a key that is no lock.
-    async fn read_current_holds<C: Caller>(
+    async fn read_current_holds(
         &self,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext,
         key: &LockKey,
         refuses_data: bool,
     ) -> Result<Vec<HoldId>, StoreError> {

@@ -11,7 +11,6 @@ use lockgate_core::locks::Grant;
 use lockgate_node::error::LockError;
 use lockgate_node::reply::{CallResult, LockReply, array, integer};
 use lockgate_resp::commands::lock_args::AcquireArgs;
-use lockgate_upstream::call::caller::LinkCaller;
 
 use super::limits::Reservation;
 use crate::call::acquire::{AcquireCall, Acquirer};
@@ -24,7 +23,7 @@ use crate::holds::RecordedLease;
 use crate::logic::queue::AcquireResult;
 use crate::renewal::InitialLease;
 
-type Context = RequestContext<LinkCaller>;
+type Context = RequestContext;
 
 /// What the calls of one client have in common, until it changes its user, name or database.
 pub struct CallContext {
@@ -93,7 +92,7 @@ impl AsyncCall {
         }
     }
 
-    async fn run(self: &Rc<Self>, ctx: &Context, mut waiter: Waiter<LinkCaller>) -> Progress {
+    async fn run(self: &Rc<Self>, ctx: &Context, mut waiter: Waiter) -> Progress {
         if !waiter.run_until_idle(ctx).await {
             return Progress::Suspended(Suspended { call: self.clone(), waiter: Some(waiter.suspend()) });
         }
@@ -168,7 +167,7 @@ impl AsyncCall {
         now
     }
 
-    fn as_acquire(&self) -> AcquireCall<'_, LinkCaller> {
+    fn as_acquire(&self) -> AcquireCall<'_> {
         let CallContext { acquirer, ctx } = &*self.context;
         AcquireCall { acquirer, ctx, key: &self.key, args: &self.args, arrived_at: self.arrived_at }
     }
@@ -217,7 +216,7 @@ impl Suspended {
         Box::pin(async move { call.run(&call.context.ctx, waiter).await })
     }
 
-    fn take_waiter(&mut self) -> Option<Waiter<LinkCaller>> {
+    fn take_waiter(&mut self) -> Option<Waiter> {
         let AsyncCall { context, key, args, .. } = &*self.call;
         Some(Waiter::resume(&context.acquirer.waiters, self.waiter.take()?, key, args, &context.ctx))
     }

@@ -16,7 +16,6 @@ use lockgate_node::error::LockError;
 use lockgate_node::reply::{CallResult, LockReply};
 use lockgate_resp::commands::lock_args::AcquireArgs;
 use lockgate_telemetry::panic_guard::restart_on_panic;
-use lockgate_upstream::call::caller::LinkCaller;
 use slab::Slab;
 use tokio::sync::Notify;
 use tokio::time::Sleep;
@@ -166,7 +165,7 @@ impl AsyncCalls {
     /// Runs a call until it has its reply: the fence, an error, or 0 if it is going to have an outcome. Cancel-safe.
     pub async fn acquire(
         &self,
-        ctx: &RequestContext<LinkCaller>,
+        ctx: &RequestContext,
         key: LockKey,
         args: AcquireArgs,
         stage: CallStage,
@@ -196,7 +195,7 @@ impl AsyncCalls {
         Ok(LockReply::Integer(0))
     }
 
-    fn shared_context(&self, ctx: &RequestContext<LinkCaller>) -> Rc<CallContext> {
+    fn shared_context(&self, ctx: &RequestContext) -> Rc<CallContext> {
         let mut latest = self.latest_context.borrow_mut();
         latest.take_if(|latest| !Arc::ptr_eq(&latest.ctx.client, &ctx.client) || latest.ctx.db != ctx.db);
         latest.get_or_insert_with(|| Rc::new(CallContext { acquirer: self.acquirer.clone(), ctx: ctx.clone() })).clone()

@@ -16,7 +16,6 @@ use lockgate_acl::{ClientPermissions, ScriptPolicy, User, needs_upstream_user};
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::RequestScanner;
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::connect::{Credentials, Identity, LinkKey, auth_check_command, is_noauth, service_credentials};
 use lockgate_upstream::links::auth_check::AnonymousAccess;

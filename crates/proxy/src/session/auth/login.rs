@@ -12,7 +12,6 @@ use crate::session::{Connection, Disconnected, SerialError, SerialResult};
 use crate::users::AclAccounts;
 use crate::wire::{OK_REPLY, encoded, split_args};
 use lockgate_acl::{AclLogContext, AclLogReason, AuthError, User, Users, execute_auth};
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::Identity;
 
 pub enum AccountOutcome {

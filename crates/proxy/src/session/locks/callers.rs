@@ -13,8 +13,8 @@ use lockgate_core::domain::{Db, Resp};
 use lockgate_engine::{KeepaliveLocks, LockReply, LockService, Request, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_telemetry::events::EventClient;
+use lockgate_upstream::call::AbandonCheck;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::call::{AbandonCheck, Caller};
 use lockgate_upstream::connect::{Identity, LinkKey};
 use lockgate_upstream::links::pools::Lane;
 use lockgate_upstream::router::Router;
@@ -71,7 +71,7 @@ impl LockCallers {
         self.link_key_version == auth.link_key_version() && self.name_version == auth.name_version()
     }
 
-    pub fn request_context(&self, keepalives: KeepaliveLocks, authorizer: Authorizer) -> RequestContext<LinkCaller> {
+    pub fn request_context(&self, keepalives: KeepaliveLocks, authorizer: Authorizer) -> RequestContext {
         let (client, session_id, user) =
             (self.event_client.clone(), self.event_client.session_id, self.event_client.user.clone());
         let (client_link, service_link) = (self.as_client.clone(), self.as_service.clone());

@@ -50,7 +50,6 @@ use lockgate_resp::commands::lock_args::{LockCommand, LockRequest};
 use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::quorum::MasterCallers;
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::link::deferred::DeferredRequest;
@@ -272,13 +271,13 @@ impl LockClient {
     }
 
     /// The identity and upstream callers for this session's lock requests.
-    fn request_context(&mut self, conn: &Connection) -> RequestContext<LinkCaller> {
+    fn request_context(&mut self, conn: &Connection) -> RequestContext {
         let callers = LockCallers::get_or_refresh(&mut self.callers, &conn.client, &conn.auth);
         callers.request_context(conn.client.keepalives.clone(), conn.auth.authorizer())
     }
 
     /// The handles for sending commands to each master of a quorum.
-    fn master_callers(&mut self, conn: &Connection) -> MasterCallers<LinkCaller> {
+    fn master_callers(&mut self, conn: &Connection) -> MasterCallers {
         let context = self.request_context(conn);
         let masters = |caller: &LinkCaller| caller.quorum_callers().unwrap_or_default().to_vec();
         MasterCallers { as_service_user: masters(&context.service_link), as_client_user: masters(&context.client_link) }

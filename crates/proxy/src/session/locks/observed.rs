@@ -21,7 +21,7 @@ use lockgate_engine::{
 use lockgate_resp::commands::CommandEntry;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::StoreError;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
 use lockgate_upstream::link::{Link, ReplyLoss, ReplySink};
 
 /// The session that is about to forward a command.

@@ -28,7 +28,6 @@ use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
 use lockgate_core::domain::LockKey;
 use lockgate_engine::{AsyncCalls, KeepaliveLocks, LockAnswer, PendingCall, Request, RequestContext};
-use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::Link;
 use lockgate_upstream::link::scripts::PipelinePosition;
 
@@ -272,7 +271,7 @@ impl PipelinedLockCalls {
     }
 
     /// Continues a call that its batch did not answer. [`Self::poll`] delivers its reply later, unless it ends at once or blocks the session.
-    pub fn continue_call(&self, recipient: &LockReplyTarget, context: RequestContext<LinkCaller>, call: PendingCall) {
+    pub fn continue_call(&self, recipient: &LockReplyTarget, context: RequestContext, call: PendingCall) {
         let requester = SessionRequester::new(&self.worker, &recipient.callers, None)
             .watching(call.has_wait().then(|| self.output.clone()));
         let lock_service = self.worker.lock_service().clone();

@@ -16,7 +16,6 @@ use lockgate_core::domain::LockKey;
 use lockgate_engine::{LockAnswer, Request, RuleCounts, StopWaiting};
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_resp::protocol::frame;
-use lockgate_upstream::call::Caller;
 
 impl LockClient {
     /// Waits for pending replies, then runs the `SET NX` through the lock service. Returns `false` if the command must be forwarded

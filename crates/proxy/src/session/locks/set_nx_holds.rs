@@ -10,7 +10,7 @@ use crate::wire::encoded;
 use lockgate_core::domain::{Db, Resp};
 use lockgate_engine::LockAnswer;
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
 use lockgate_upstream::connect::{Identity, LinkKey};
 use lockgate_upstream::links::ServerLinks;
 

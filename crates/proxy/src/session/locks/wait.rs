@@ -13,7 +13,6 @@ use crate::clients::ControlRequest;
 use crate::session::{Connection, SerialError, SerialResult};
 use crate::wire::{build_frame, error_reply, parse_request_frame};
 use lockgate_engine::{LockAnswer, LockReply, Request, RequestContext, Requester, StopWaiting};
-use lockgate_upstream::call::caller::LinkCaller;
 
 /// Submits `request`, and waits for its answer, a disconnect or `CLIENT UNBLOCK`. Returns `None` after `CLIENT UNBLOCK … TIMEOUT`.
 ///
@@ -25,7 +24,7 @@ use lockgate_upstream::call::caller::LinkCaller;
 pub async fn run_lock_call_serially(
     conn: &mut Connection,
     command: &[u8],
-    context: &RequestContext<LinkCaller>,
+    context: &RequestContext,
     request: Request,
     requester: &dyn Requester,
     stop_waiting: Option<&StopWaiting>,

@@ -14,11 +14,13 @@ use super::keyspace::{
     CallFaults, CommandFailure, ExpectedReply, FAR_FUTURE_MS, HashFields, KeyContent, KeyExpiry, KeyspaceModel,
     MAX_FENCE_LEAD_US, StoredKeys,
 };
+use futures_util::future::LocalBoxFuture;
 use lockgate_resp::protocol::args::{args, encode_command};
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_store::reply::Reply;
 use lockgate_store::script::Script;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallResult;
+use lockgate_upstream::call::caller::CustomLink;
 
 /// Lua prelude that makes `TIME` return the last two arguments, and passes all other commands to the server.
 const FIXED_CLOCK: &str = "local real, us, seconds = redis, table.remove(ARGV), table.remove(ARGV) \
@@ -38,13 +40,13 @@ pub const LEASES_MS: [u64; 3] = [3_600_000, 7_200_000, 7_200_001];
 #[derive(Clone, Default)]
 struct TextRecorder(Rc<RefCell<String>>);
 
-impl Caller for TextRecorder {
-    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
+impl CustomLink for TextRecorder {
+    fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
         let argv: Vec<&[u8]> = args(&request).collect();
         if argv[0] == b"EVAL" {
             self.0.replace(String::from_utf8(argv[1].to_vec()).unwrap());
         }
-        ready(Ok(b"-NOSCRIPT\r\n".to_vec()))
+        Box::pin(ready(Ok(b"-NOSCRIPT\r\n".to_vec())))
     }
 }
 
@@ -64,7 +66,7 @@ pub struct ScriptHarness {
 impl ScriptHarness {
     pub fn start(script: &'static Script) -> Self {
         let (server, recorder) = (Server::start(), TextRecorder::default());
-        poll_ready(script.run(&recorder, &[], &[])).unwrap();
+        poll_ready(script.run(&recorder.caller(), &[], &[])).unwrap();
         let texts = [format!("{FIXED_CLOCK}{}", recorder.0.borrow()), DUMP_SCRIPT.to_owned()];
         let [script_digest, dump_digest] =
             texts.each_ref().map(|text| sha1_smol::Sha1::from(text).digest().to_string());

@@ -15,7 +15,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_core::fair::is_token;
 use lockgate_resp::commands::lock_writes::is_script_command;
 use lockgate_resp::protocol::args::args;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
 
 /// For a command with more keys, other nodes find the remaining locks free by polling.
 const MAX_NOTIFIED_KEYS: usize = 16;

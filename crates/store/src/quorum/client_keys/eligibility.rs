@@ -7,13 +7,13 @@ use std::sync::Arc;
 use futures_util::future::LocalBoxFuture;
 
 use super::locate::{QuorumRouter, is_permission_error};
-use crate::any_caller::RawReply;
 use crate::error::{Result, StoreError};
 use crate::lease::Lease;
 use crate::quorum::fan_out::ALL_MASTERS;
 use crate::quorum::round::QuorumCaller;
 use crate::quorum::vote_request::{TargetHold, VoteRequest};
 use crate::quorum::write::{LockWrite, QuorumKey};
+use crate::reply::RawReply;
 use crate::reply::Reply;
 use lockgate_core::domain::{Db, LockKey, SetNxExpiry};
 

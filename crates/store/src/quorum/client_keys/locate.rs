@@ -11,14 +11,14 @@ use tokio::time::{Instant, timeout_at};
 use super::history::KeyPlacementHistory;
 use super::plan::{KeyLocation, KeyPlacement, PlacementHints};
 use super::state::{KEY_STATE_SCRIPT, KeyState, key_state_script_args};
-use crate::any_caller::{RawReply, TypeErasedCaller};
 use crate::error::{BoxedResult, StoreError};
 use crate::quorum::fan_out::{ALL_MASTERS, MAX_MASTERS, MAX_VOTE_AGE, PendingReplies};
 use crate::quorum::round::QuorumCaller;
+use crate::reply::RawReply;
 use crate::script::ScriptArgs;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// How long a key lookup waits for a majority of the masters, and for the data master if the command needs it.
 const MAJORITY_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,7 +38,7 @@ pub fn is_permission_error(reply: &[u8]) -> bool {
         && (has(b"NOPERM") || has(b"NOAUTH") || has(b"ACL failure") || has(b"user executing the script"))
 }
 
-async fn run_key_state_script(master: &TypeErasedCaller, args: &ScriptArgs) -> RawReply {
+async fn run_key_state_script(master: &LinkCaller, args: &ScriptArgs) -> RawReply {
     KEY_STATE_SCRIPT.run(args, None, None, false, async |request| master.call(request).await).await
 }
 

@@ -25,23 +25,24 @@ pub use state::{KeyChange, key_snapshot_request, split_exec_reply};
 use std::sync::Arc;
 
 use super::round::{Quorum, QuorumCaller};
-use crate::error::Result;
+use crate::error::BoxedResult;
 use crate::script::source::sha1_hex;
+use futures_util::future::LocalBoxFuture;
 use locate::{QuorumRouter, StalledMasters};
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse, uses_undeclared_keys};
 use lockgate_resp::protocol::args::args;
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 use plan::KeyLocation;
 use script_cache::ScriptCache;
 
 /// Connections to all masters as two users, either of which may be permitted to run Lockgate's key lookups.
 #[derive(Clone)]
-pub struct MasterCallers<C> {
+pub struct MasterCallers {
     /// Connections authenticated as Lockgate's own user. They are tried first.
-    pub as_service_user: Vec<C>,
+    pub as_service_user: Vec<LinkCaller>,
     /// Connections authenticated as the client's user.
-    pub as_client_user: Vec<C>,
+    pub as_client_user: Vec<LinkCaller>,
 }
 
 /// Runs ordinary Redis commands, such as `DEL` or `EVAL`, on lock keys that are stored on a quorum of masters.
@@ -56,7 +57,7 @@ impl QuorumCommands {
         QuorumCommands { quorum, script_cache: ScriptCache::default(), stalled_masters: Arc::default() }
     }
 
-    fn router<C: Caller>(&self, service: &[C], client: &[C]) -> QuorumRouter<'_> {
+    fn router(&self, service: &[LinkCaller], client: &[LinkCaller]) -> QuorumRouter<'_> {
         let [as_service_user, as_client_user] =
             [service, client].map(|masters| QuorumCaller::new(&self.quorum, masters));
         QuorumRouter {
@@ -68,68 +69,91 @@ impl QuorumCommands {
     }
 
     /// Chooses where a command on `keys` runs. Fails if the masters' replies allow no safe choice.
-    pub async fn route<C: Caller>(
-        &self,
-        masters: &MasterCallers<C>,
-        keys: &[LockKey],
+    pub fn route<'a>(
+        &'a self,
+        masters: &'a MasterCallers,
+        keys: &'a [LockKey],
         usage: LockKeyUse,
-    ) -> Result<CommandRoute> {
-        self.router(&masters.as_service_user, &masters.as_client_user).route(keys, usage).await
+    ) -> BoxedResult<'a, CommandRoute> {
+        Box::pin(async move { self.router(&masters.as_service_user, &masters.as_client_user).route(keys, usage).await })
     }
 
     /// Runs `command`, which writes only to `keys`, on every master and returns the majority's raw reply.
-    pub async fn broadcast(
-        &self,
-        caller: &impl Caller,
-        keys: &[LockKey],
-        command: &[u8],
-        plan: &BroadcastPlan,
-    ) -> Result<Vec<u8>> {
-        let Some(masters) = caller.quorum_callers() else { return Ok(caller.call(command.to_vec()).await?) };
-        broadcast::broadcast_command(QuorumCaller::new(&self.quorum, masters), &self.script_cache, keys, command, plan)
+    pub fn broadcast<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        keys: &'a [LockKey],
+        command: &'a [u8],
+        plan: &'a BroadcastPlan,
+    ) -> BoxedResult<'a, Vec<u8>> {
+        Box::pin(async move {
+            let Some(masters) = caller.quorum_callers() else { return Ok(caller.call(command.to_vec()).await?) };
+            broadcast::broadcast_command(
+                QuorumCaller::new(&self.quorum, masters),
+                &self.script_cache,
+                keys,
+                command,
+                plan,
+            )
             .await
+        })
     }
 
     /// Copies the `changes` that a command made on the data master, one per key, to the other masters. An error means that the command has
     /// run, but no majority has confirmed its effect on a lock.
-    pub async fn replicate_changes<C: Caller>(
-        &self,
-        masters: &MasterCallers<C>,
+    pub fn replicate_changes<'a>(
+        &'a self,
+        masters: &'a MasterCallers,
         pending: PendingReplication,
         changes: Vec<KeyChange>,
-    ) -> Result<()> {
-        self.router(&masters.as_service_user, &masters.as_client_user).replicate_changes(pending, changes).await
+    ) -> BoxedResult<'a, ()> {
+        Box::pin(async move {
+            self.router(&masters.as_service_user, &masters.as_client_user).replicate_changes(pending, changes).await
+        })
     }
 
     /// Returns `true` if `key` exists as ordinary data on the data master, which a majority vote on `SET NX` would miss. Otherwise
     /// remembers that `value` will be on several masters.
-    pub async fn check_set_nx_conflict<C: Caller>(
-        &self,
-        masters: &MasterCallers<C>,
-        key: &LockKey,
-        value: &[u8],
-    ) -> bool {
-        let is_data = self.quorum.placement_history.is_data_key(key) && {
-            let router = self.router(&masters.as_service_user, &masters.as_client_user);
-            let located = router.locate(std::slice::from_ref(key), LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
-            located.is_ok_and(|locations| locations.iter().all(KeyLocation::is_on_data_master_only))
-        };
-        if !is_data {
-            self.quorum.placement_history.record_replicated(key, sha1_hex(value).as_bytes());
-        }
-        is_data
+    pub fn check_set_nx_conflict<'a>(
+        &'a self,
+        masters: &'a MasterCallers,
+        key: &'a LockKey,
+        value: &'a [u8],
+    ) -> LocalBoxFuture<'a, bool> {
+        Box::pin(async move {
+            let is_data = self.quorum.placement_history.is_data_key(key) && {
+                let router = self.router(&masters.as_service_user, &masters.as_client_user);
+                let located =
+                    router.locate(std::slice::from_ref(key), LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
+                located.is_ok_and(|locations| locations.iter().all(KeyLocation::is_on_data_master_only))
+            };
+            if !is_data {
+                self.quorum.placement_history.record_replicated(key, sha1_hex(value).as_bytes());
+            }
+            is_data
+        })
     }
 
     /// Looks up which masters store `keys` after a write, and remembers the result. A failed lookup records nothing.
-    pub async fn record_key_placement<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
-        let router = self.router(&masters.as_service_user, &masters.as_client_user);
-        let _ = router.locate(keys, LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
+    pub fn record_key_placement<'a>(
+        &'a self,
+        masters: &'a MasterCallers,
+        keys: &'a [LockKey],
+    ) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async move {
+            let router = self.router(&masters.as_service_user, &masters.as_client_user);
+            let _ = router.locate(keys, LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
+        })
     }
 
     /// Returns whether each master can vote to grant a lock in `db`. Like a lock request, the check starts the period in which a restarted
     /// master may not vote. It does not initialize a new quorum; only the first lock does.
-    pub async fn check_vote_eligibility(&self, masters: &[impl Caller], db: Db) -> Vec<VoteEligibility> {
-        self.router(masters, &[]).check_vote_eligibility(db).await
+    pub fn check_vote_eligibility<'a>(
+        &'a self,
+        masters: &'a [LinkCaller],
+        db: Db,
+    ) -> LocalBoxFuture<'a, Vec<VoteEligibility>> {
+        Box::pin(async move { self.router(masters, &[]).check_vote_eligibility(db).await })
     }
 
     /// Whether `command` runs a script whose text is known and uses keys that it does not declare.

@@ -5,12 +5,12 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, timeout};
 
-use crate::any_caller::TypeErasedCaller;
 use crate::companion::is_reserved_key;
 use crate::error::ErrorKind;
 use crate::quorum::fan_out::REPLY_TIMEOUT;
 use crate::reply::{Reply, send};
 use lockgate_core::value::LockValue;
+use lockgate_upstream::call::caller::LinkCaller;
 
 const KEYS_PER_PAGE: &[u8] = b"256";
 /// An upper bound on the fields of a lock value between the owner and the metadata.
@@ -29,7 +29,7 @@ pub enum ReviewError {
 }
 
 /// Sends `command`, and parses its reply, which may be an error.
-pub async fn request(master: &TypeErasedCaller, command: &[&[u8]]) -> Result<Reply, ReviewError> {
+pub async fn request(master: &LinkCaller, command: &[&[u8]]) -> Result<Reply, ReviewError> {
     let reply = timeout(REPLY_TIMEOUT, send(master, command)).await.ok().and_then(Result::ok);
     reply.and_then(|raw| Reply::parse(&raw)).ok_or(ReviewError::Silent)
 }
@@ -53,7 +53,7 @@ pub struct LockKeySettings<'a> {
 
 /// A scan of one database on one run of a master.
 pub struct LeaseScan<'a> {
-    pub master: &'a TypeErasedCaller,
+    pub master: &'a LinkCaller,
     /// Whether the master also holds ordinary data. On the others any key with an expiry counts, also if only another node has its rule.
     pub has_data: bool,
     pub lock_keys: LockKeySettings<'a>,

@@ -21,14 +21,13 @@ use tokio::time::{Instant, sleep};
 use super::fan_out::MAX_VOTE_AGE;
 use super::round::Quorum;
 use super::runs::run_id_or_placeholder;
-use crate::any_caller::TypeErasedCaller;
 use crate::companion::restart_mark_key;
 use crate::error::ErrorKind;
 use crate::reply::Reply;
 use contacts::{Contacts, Mark};
 use leases::{LeaseScan, ReviewError, end_after, refusal, request};
 use lockgate_core::domain::Db;
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 use record::{GuardRecord, bind};
 
 /// How long a new run must have been seen before the witnesses are read. Until then, a vote of the previous run could still complete a
@@ -54,7 +53,7 @@ pub struct GuardReview {
 /// What a review needs to know about the upstream.
 struct Upstream<'a> {
     /// Returns a caller for each master, as Lockgate's own user.
-    masters_in: &'a dyn Fn(Db) -> Vec<TypeErasedCaller>,
+    masters_in: &'a dyn Fn(Db) -> Vec<LinkCaller>,
     default_db: Db,
     lock_keys: LockKeySettings<'a>,
 }
@@ -73,10 +72,8 @@ impl GuardReview {
     }
 
     /// Reviews the guards whenever a master has restarted, until dropped. `caller_for` connects as Lockgate's own user.
-    pub async fn run<C: Caller>(&self, caller_for: impl Fn(Db) -> C, default_db: Db, lock_keys: LockKeySettings<'_>) {
-        let masters_in = |db| {
-            caller_for(db).quorum_callers().unwrap_or_default().iter().cloned().map(TypeErasedCaller::new).collect()
-        };
+    pub async fn run(&self, caller_for: impl Fn(Db) -> LinkCaller, default_db: Db, lock_keys: LockKeySettings<'_>) {
+        let masters_in = |db| caller_for(db).quorum_callers().unwrap_or_default().to_vec();
         self.run_on(&Upstream { masters_in: &masters_in, default_db, lock_keys }).await;
     }
 
@@ -98,7 +95,7 @@ impl GuardReview {
     }
 
     /// Follows the runs of one master, and writes marks to it while any master is missing or has just restarted.
-    async fn keep_contact(&self, index: usize, master: &TypeErasedCaller) {
+    async fn keep_contact(&self, index: usize, master: &LinkCaller) {
         let mut changes = self.contact_changed.subscribe();
         loop {
             if self.is_useful() {
@@ -123,7 +120,7 @@ impl GuardReview {
         }
     }
 
-    async fn exchange_mark(&self, index: usize, master: &TypeErasedCaller) -> Result<(), ReviewError> {
+    async fn exchange_mark(&self, index: usize, master: &LinkCaller) -> Result<(), ReviewError> {
         let ((master, run), key) = (bind(master).await?, restart_mark_key(&self.quorum.node));
         let sent_at = Instant::now();
         let stored = match request(&master, &[b"GET", &key]).await? {

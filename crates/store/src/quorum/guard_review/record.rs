@@ -5,17 +5,17 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use super::leases::{ReviewError, end_after, refusal, request};
-use crate::any_caller::TypeErasedCaller;
 use crate::companion::RESTART_RECORD_KEY;
 use crate::quorum::client_keys::compare_and_set_request;
 use crate::quorum::fan_out::REPLY_TIMEOUT;
 use crate::quorum::restart_guard::RestartRecord;
 use crate::quorum::runs::{restart_guard_left_ms, run_id_or_placeholder};
 use crate::reply::{Reply, parse_time_us};
-use lockgate_upstream::call::{BindToRunError, Caller, ServerRun};
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::call::{BindToRunError, ServerRun};
 
 /// Returns a caller that reaches only the master's current run.
-pub async fn bind(master: &TypeErasedCaller) -> Result<(TypeErasedCaller, ServerRun), ReviewError> {
+pub async fn bind(master: &LinkCaller) -> Result<(LinkCaller, ServerRun), ReviewError> {
     match timeout(REPLY_TIMEOUT, master.bind_to_server_run()).await {
         Ok(Ok(bound)) => Ok(bound),
         Ok(Err(BindToRunError::Refused(reply))) => Err(Reply::parse(&reply).map_or(ReviewError::Silent, refusal)),
@@ -25,7 +25,7 @@ pub async fn bind(master: &TypeErasedCaller) -> Result<(TypeErasedCaller, Server
 
 /// One run of a master, and its restart record in one database.
 pub struct GuardRecord {
-    pub master: TypeErasedCaller,
+    pub master: LinkCaller,
     pub run: ServerRun,
     /// The run IDs of all masters at the quorum's first lock, if this master knows them.
     pub founders: Vec<String>,
@@ -35,7 +35,7 @@ pub struct GuardRecord {
 
 impl GuardRecord {
     /// `guard_ms` is the length of a guard that nobody shortens.
-    pub async fn read(master: &TypeErasedCaller, guard_ms: u64) -> Result<GuardRecord, ReviewError> {
+    pub async fn read(master: &LinkCaller, guard_ms: u64) -> Result<GuardRecord, ReviewError> {
         let (master, run) = bind(master).await?;
         let record = read_text(&master).await?.as_deref().and_then(RestartRecord::parse);
         let Some(record) = record.filter(|record| !record.is_new_master) else {
@@ -80,7 +80,7 @@ fn millis_rounded_up(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros().div_ceil(1000)).unwrap_or(u64::MAX)
 }
 
-async fn read_text(master: &TypeErasedCaller) -> Result<Option<Vec<u8>>, ReviewError> {
+async fn read_text(master: &LinkCaller) -> Result<Option<Vec<u8>>, ReviewError> {
     match request(master, &[b"GET", RESTART_RECORD_KEY]).await? {
         Reply::Text(text) => Ok(Some(text)),
         Reply::Nil => Ok(None),
@@ -88,7 +88,7 @@ async fn read_text(master: &TypeErasedCaller) -> Result<Option<Vec<u8>>, ReviewE
     }
 }
 
-async fn read_unix_ms(master: &TypeErasedCaller) -> Result<u64, ReviewError> {
+async fn read_unix_ms(master: &LinkCaller) -> Result<u64, ReviewError> {
     let reply = request(master, &[b"TIME"]).await?;
     let Ok([Reply::Text(secs), Reply::Text(us)]) = reply.as_array() else { return Err(refusal(reply)) };
     parse_time_us(secs, us).map(|us| us / 1000).map_err(|error| ReviewError::Refused(error.to_string()))

@@ -15,7 +15,6 @@ use crate::wire::{
 use crate::worker::spawn_with_result;
 use lockgate_resp::commands::client::{ClientSubcommand, truncate_client_name};
 use lockgate_resp::protocol::{frame, unavailable};
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 
 /// A longer `CLIENT PAUSE` overflows the server's clock arithmetic, so the server ends it immediately.

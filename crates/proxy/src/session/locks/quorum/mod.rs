@@ -23,7 +23,6 @@ use lockgate_engine::LockError;
 use lockgate_resp::commands::lock_writes::KeyAccess;
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::quorum::{BroadcastPlan, CommandRoute, MasterCallers, key_snapshot_request, split_exec_reply};
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::link::dedicated::DedicatedLink;
@@ -124,7 +123,7 @@ impl LockClient {
 /// Runs a command on the masters that its lock keys require. Returns `None` if it should be forwarded to the data master as usual.
 async fn run_on_quorum(
     conn: &Connection,
-    masters: MasterCallers<LinkCaller>,
+    masters: MasterCallers,
     lock_keys: CommandLockKeys,
     request: Vec<u8>,
 ) -> Result<Option<ReplyOrError>, Disconnected> {

@@ -10,7 +10,6 @@ use lockgate_engine::LockError;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 use lockgate_resp::protocol::args::args;
 use lockgate_store::quorum::{CommandRoute, MasterCallers, PendingReplication, key_snapshot_request, split_exec_reply};
-use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::links::DedicatedLinkError;
 
 /// Maximum number of lock keys that one transaction may write.
@@ -157,7 +156,7 @@ pub async fn exec_with_lock_writes(conn: &mut Connection, locks: &mut LockClient
 
 async fn exec_and_replicate(
     conn: &mut Connection,
-    masters: MasterCallers<LinkCaller>,
+    masters: MasterCallers,
     mut pending: PendingReplication,
     positions: &[usize],
 ) -> Result<ReplyOrError, Disconnected> {
