@@ -2,7 +2,7 @@
 
 macro_rules! limits {
     ($($name:ident: $words:literal,)*) => {
-        /// A case in which Lockgate promises less, with the words in which docs/reference/failure-cases.md tells its users.
+        /// A case in which Lockgate promises less, with the words in which the manual states it.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Limit {
             $(#[doc = $words] $name,)*
@@ -28,9 +28,9 @@ limits! {
     TooLarge: "A node also cannot restore a library lock that is too large",
     NoExpiry: "that has no expiry and no rule with `reclaim = \"all\"`",
     NotKnownAsLock: "a lock that Lockgate does not know to be one",
-    RemovedWithoutToken: "a value which was [removed without its token](../concepts/failover.md#released-locks) is not deleted again",
+    RemovedWithoutToken: "a value which was [removed without its token](../../concepts/failover.md#released-locks) is not deleted again",
     InterruptedDowngrade: "that a failover interrupts can lose its lock",
-    NewFence: "An owner that repeats its call after such a recovery, or after any failover without `failover.reclaim`, can get a new fence.",
+    NewFence: "An owner that repeats its call after a recovery that missed a node, or after any failover without `failover.reclaim`, can get a new fence.",
     NewFenceAfterReturn: "So can the owner of a lock that was granted before the missing node came back.",
     NewFenceAfterStop: "If the new master still lists a node that was stopping or had just stopped, a repeated call can get a new fence too.",
     OldFence: "If its owner then asks for the lock again, it can get that old fence too.",
@@ -43,9 +43,12 @@ limits! {
 
 #[test]
 fn the_manual_states_every_limit() {
-    let page =
-        include_str!("../../../docs/reference/failure-cases.md").split_whitespace().collect::<Vec<_>>().join(" ");
+    let pages = [
+        include_str!("../../../docs/reference/failure-cases.md"),
+        include_str!("../../../docs/contributing/internals/corner-cases.md"),
+    ];
+    let text = pages.join(" ").split_whitespace().collect::<Vec<_>>().join(" ");
     for (limit, words) in WORDS {
-        assert!(page.contains(words), "failure-cases.md does not say what allows {limit:?}: {words}");
+        assert!(text.contains(words), "the manual does not say what allows {limit:?}: {words}");
     }
 }
