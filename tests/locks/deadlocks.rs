@@ -225,7 +225,9 @@ fn run_random_client(on: &Lockgate, number: usize, seed: u64, is_ordered: bool, 
         let (mut plain, mut owned): (Vec<&str>, Vec<&str>) = (Vec::new(), Vec::new());
         for (position, key) in keys.iter().enumerate() {
             let level = random.u8(0..4);
-            let (line, taken) = match random.u8(0..4) {
+            // A cycle through a native call and a `SET NX` lock of its connection is not detected, and would last as long as the wait.
+            let kind = if is_ordered || plain.is_empty() { random.u8(0..4) } else { 0 };
+            let (line, taken) = match kind {
                 0 => (format!("SET {key} {value} NX PX 30000"), 1),
                 1 => {
                     let mut rest = keys[position..].to_vec();

@@ -323,22 +323,24 @@ fn writes_reach_all_masters(kind: ServerKind, delete_if_equal: &str) {
 #[test]
 fn a_deadlock_needs_each_of_its_locks_on_a_majority() {
     let mut quorum = start_initialized_quorum();
-    let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
+    let mut ann = quorum.lockgate.wire();
+    let mut bob = quorum.lockgate.wire();
     acquire_on_all_masters(&quorum, "job", "ann");
-    assert_eq!(bob.run("SET lock:1 v1 NX PX 60000"), OK());
-    await_holder(&quorum, "lock:1", Some("v1"));
-    assert_eq!(bob.run("DEL lock:1"), Reply::Int(1));
-    await_holder(&quorum, "lock:1", None);
+    acquire_on_all_masters(&quorum, "other", "bob");
+    let value = quorum.masters[0].side_wire().run("GET other").text();
+    let restore = ["SET", "other", &value, "PX", "60000"];
+    bob.releases("other", "bob");
+    await_holder(&quorum, "other", None);
     // One master has missed the release, and another that got it is down.
-    quorum.masters[0].side_wire().run("SET lock:1 v1 PX 60000");
+    quorum.masters[0].side_wire().call(&restore);
     quorum.masters[2].kill();
     bob.send_waiting_acquire("job", "bob");
     eventually("bob waits", || (ann.run("LOCK.QUEUE job").items().len() == 1).then_some(()));
-    assert_eq!(ann.run("LOCK.ACQUIRE lock:1 ann WAIT 1000"), Reply::Nil);
+    assert_eq!(ann.run("LOCK.ACQUIRE other ann WAIT 1000"), Reply::Nil);
     bob.assert_waiting();
     // On two masters, the value counts as a hold.
-    quorum.masters[1].side_wire().run("SET lock:1 v1 PX 60000");
-    let reply = ann.run("LOCK.ACQUIRE lock:1 ann WAIT 60000");
+    quorum.masters[1].side_wire().call(&restore);
+    let reply = ann.run("LOCK.ACQUIRE other ann WAIT 60000");
     assert!(reply.is_error("DEADLOCK"), "{reply:?}");
 }
 

@@ -16,7 +16,7 @@ cases! {
     a_deadlock_through_any_reader_is_found,
     a_deadlock_through_a_waiting_writer_is_found,
     a_ring_of_five_loses_one_call_and_no_more,
-    a_deadlock_through_the_connection_of_a_set_nx_is_found,
+    a_native_call_is_in_no_deadlock_through_a_set_nx_on_its_connection,
     a_set_nx_in_a_cycle_is_the_victim_and_gets_nil.with_config(WAIT_WHILE_HOLDING),
     a_call_that_blocks_the_release_that_it_waits_for_fails,
     a_cycle_through_two_shared_connections_is_found,
@@ -141,17 +141,28 @@ fn a_ring_of_five_loses_one_call_and_no_more(fixture: &Fixture) {
     }
 }
 
-fn a_deadlock_through_the_connection_of_a_set_nx_is_found(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
-    hold(&mut ann, "orders:1", "ann", "");
+/// A pool gives the connection on which one thread took a library's lock to another thread. The first releases on any connection.
+fn a_native_call_is_in_no_deadlock_through_a_set_nx_on_its_connection(fixture: &Fixture) {
+    let [mut bob, mut cat, mut ann, mut other] = [(); 4].map(|()| fixture.client());
     assert_eq!(bob.run("SET lock:1 token NX PX 600000").text(), "OK");
-    bob.send_waiting_acquire("orders:1", "bob");
+    bob.send_waiting_acquire("lock:1", "bob");
+    fixture.await_waiters("lock:1", 1);
+
+    hold(&mut ann, "orders:1", "ann", "");
+    assert_eq!(cat.run("SET lock:2 token NX PX 600000").text(), "OK");
+    cat.send_waiting_acquire("orders:1", "cat");
     fixture.await_waiters("orders:1", 1);
-    let line = ann.run("LOCK.ACQUIRE lock:1 ann WAIT 60000 PRIORITY low").text();
-    assert!(line.starts_with("DEADLOCK ann -> lock:1 -> token -> connection "), "{line}");
-    assert!(line.ends_with(" -> bob -> orders:1 -> ann"), "{line}");
+    ann.send_waiting_acquire("lock:2", "ann");
+    fixture.await_waiters("lock:2", 1);
+
+    await_search(fixture);
+    for (key, waiter) in [("lock:1", &mut bob), ("lock:2", &mut ann)] {
+        waiter.assert_waiting();
+        assert_eq!(other.run(&format!("DEL {key}")), Reply::Int(1));
+        waiter.expect_grant();
+    }
     ann.releases("orders:1", "ann");
-    bob.expect_grant();
+    cat.expect_grant();
 }
 
 fn a_set_nx_in_a_cycle_is_the_victim_and_gets_nil(fixture: &Fixture) {

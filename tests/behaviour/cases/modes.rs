@@ -7,7 +7,8 @@ use crate::exclusions::EXEMPT_KEYS;
 use crate::fixture::Fixture;
 
 const OFF: &str = "mode = 'off'\n[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'";
-const SHADOW: &str = "mode = 'shadow'\n[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'";
+const SHADOW: &str = "mode = 'shadow'\nlock_keys = [{ match = 'lock:*', wait = '60s' }, { match = 'fair:*', fair = true }, \
+                      { match = 'nested:*', wait = '60s', wait_while_holding = true }]";
 
 cases! {
     mode_off_lets_no_call_wait_and_keeps_holds.alone().on_one_node().with_config(OFF),
@@ -75,13 +76,17 @@ fn the_shadow_changes_no_answer_and_counts_what_queues_would_have_changed(fixtur
         "{:?}",
         ann.run("LOCK.STATS")
     );
-    // Each client requests the lock that the other holds.
-    assert_eq!(bob.run("SET lock:2 b NX PX 60000"), ok());
-    assert_eq!(cat.run("SET lock:2 c NX PX 60000"), Reply::Nil);
-    assert_eq!(bob.run("SET lock:1 b NX PX 60000"), Reply::Nil);
-    assert_eq!(shadow_stats(&mut ann, &["deadlocks"]), [1]);
+    // Each client requests the lock that the other holds. Only a call that would wait for it is in a deadlock.
+    for (prefix, deadlocks) in [("lock", 0), ("fair", 0), ("locks", 0), ("nested", 1)] {
+        assert_eq!(bob.run(&format!("SET {prefix}:2 b NX PX 60000")), ok());
+        assert_eq!(cat.run(&format!("SET {prefix}:3 c NX PX 60000")), ok());
+        assert_eq!(cat.run(&format!("SET {prefix}:2 c NX PX 60000")), Reply::Nil);
+        assert_eq!(bob.run(&format!("SET {prefix}:3 b NX PX 60000")), Reply::Nil);
+        assert_eq!(shadow_stats(&mut ann, &["deadlocks"]), [deadlocks], "{prefix}");
+    }
     let rules = ann.run("LOCK.STATS").field("shadow").field("rules");
-    assert_eq!(rules.items()[0].field("match"), Reply::bulk("lock:*"));
+    let patterns = Vec::from_iter(rules.items().iter().map(|rule| rule.field("match").text()));
+    assert_eq!(patterns, ["fair:*", "lock:*", "locks:*", "nested:*"]);
     // Pipelined commands keep the upstream's replies too.
     ann.wire().send(b"*5\r\n$3\r\nSET\r\n$6\r\nlock:9\r\n$1\r\nx\r\n$2\r\nNX\r\n$2\r\nPX\r\n");
     ann.wire().send(b"PING\r\n");

@@ -92,12 +92,23 @@ pub struct Hold {
 pub enum DependencyKind {
     /// The holder itself is waiting, on any connection or node.
     OwnerWaits,
-    /// The waiting call blocks the connection that acquired the lock with `SET NX`.
+    /// A `SET NX` blocks the connection that acquired the lock with `SET NX`.
     SetNxConnection,
     /// A `SET NX` blocks the connection on which the owner got the lock, so the owner cannot release the lock there.
     GrantConnection,
     /// The holder's release is pipelined behind the waiting call.
     PipelinedRelease,
+}
+
+impl DependencyKind {
+    /// Whether a hold can depend on `wait` in this way. A `LOCK.*` call names its owner, so the other locks that were taken on its connection
+    /// may be those of other tasks, which release them on other connections.
+    pub fn applies_to(self, wait: &LockWait) -> bool {
+        match self {
+            DependencyKind::SetNxConnection | DependencyKind::GrantConnection => wait.owner.is_none(),
+            DependencyKind::OwnerWaits | DependencyKind::PipelinedRelease => true,
+        }
+    }
 }
 
 /// A waiting call and the holder of the lock that it waits for, as the call's node knows them.

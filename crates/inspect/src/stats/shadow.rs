@@ -42,7 +42,7 @@ pub struct ShadowCounts {
     pub would_find_queue_full: u64,
     /// Callers that never got the lock.
     pub abandoned_waits: u64,
-    /// Waits that closed a cycle.
+    /// Calls that would have closed a cycle by waiting.
     pub deadlocks: u64,
 }
 
@@ -54,6 +54,8 @@ pub struct ShadowedSetNx {
     lease: SetNxExpiry,
     rule: Arc<str>,
     max_waiters: usize,
+    /// The rule would let the call wait although its connection holds a lock. Otherwise the client stays a poller, which blocks nothing.
+    would_block_connection: bool,
 }
 
 /// Identifies a client across its retries of `SET NX`.
@@ -96,7 +98,7 @@ struct ShadowModeState {
     pollers: HashMap<LockKey, Vec<LockPoller>>,
     poller_count: usize,
     holders: HashMap<LockKey, PresumedHolder>,
-    /// The key that each connection last polled for.
+    /// The key for which each connection would be blocked.
     awaited_keys: HashMap<u64, LockKey>,
     /// Connections that are in a deadlock that has already been counted.
     deadlocked_connections: HashSet<u64>,
@@ -106,7 +108,7 @@ struct ShadowModeState {
 impl ShadowModeState {
     fn record_attempt(&mut self, attempt: ShadowedSetNx, is_granted: bool, now: MonotonicTime) {
         self.drop_idle_pollers(now);
-        let ShadowedSetNx { key, caller, lease, mut rule, max_waiters } = attempt;
+        let ShadowedSetNx { key, caller, lease, mut rule, max_waiters, would_block_connection } = attempt;
         if self.counts.len() >= SHADOW_RULE_LABELS_MAX && !self.counts.contains_key(&rule) {
             rule = OVERFLOW_RULE_LABEL.into();
         }
@@ -155,6 +157,9 @@ impl ShadowModeState {
             if self.holders.len() < SHADOW_CALLERS_MAX || self.holders.contains_key(&key) {
                 self.holders.insert(key, PresumedHolder { connection, expires_at });
             }
+            return;
+        }
+        if !would_block_connection {
             return;
         }
         let cycle = self.find_deadlock_cycle(&key, connection, now);
@@ -223,7 +228,8 @@ impl ShadowModeEstimator {
         let max_waiters = rule.max_waiters.map_or_else(|| self.wait_queues.max_waiters_per_key(), |max| max as usize);
         let key = LockKey::from_shared_name(db, call.key.into());
         let caller = PollingCaller { connection, unique_value };
-        ShadowedSetNx { key, caller, lease: call.lease, rule: rule.name.clone(), max_waiters }
+        let would_block_connection = rule.set_nx_wait_ms > 0 && rule.wait_while_holding;
+        ShadowedSetNx { key, caller, lease: call.lease, rule: rule.name.clone(), max_waiters, would_block_connection }
     }
 
     /// Records the upstream's answer to `attempt`.
@@ -282,6 +288,7 @@ mod tests {
             lease: SetNxExpiry::AfterMs(60_000),
             rule: "lock:*".into(),
             max_waiters: 2,
+            would_block_connection: true,
         }
     }
 

@@ -596,13 +596,15 @@ impl Waiter {
         self.is_answered = false;
         self.apply_effects(waiters.wait_queues.end_grant_delivery(&self.key, granted_call, waiters.node.clock.now()));
         self.apply_effects(Some(effects));
-        self.state.wait_graph_entry = waiters.deadlocks.register_wait(
-            &self.request,
-            &self.key,
-            self.state.connection,
-            None,
-            self.state.position.arrival_us,
-        );
+        if !self.is_delayed_retry {
+            self.state.wait_graph_entry = waiters.deadlocks.register_wait(
+                &self.request,
+                &self.key,
+                self.state.connection,
+                None,
+                self.state.position.arrival_us,
+            );
+        }
         true
     }
 

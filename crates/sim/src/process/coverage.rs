@@ -27,8 +27,8 @@ ACQUIRE WAIT | Others | DEADLOCK / QUEUEFULL~ / granted / nil
 ACQUIRE WAIT | OthersAwaited | DEADLOCK / QUEUEFULL / granted / nil
 ACQUIRE WAIT | OwnClaim | granted
 ACQUIRE WAIT | OthersClaim | DEADLOCK~ / QUEUEFULL / granted / nil
-ACQUIRE WAIT | Value | DEADLOCK / QUEUEFULL~ / granted / nil
-ACQUIRE WAIT | ValueAwaited | DEADLOCK / QUEUEFULL / granted / nil
+ACQUIRE WAIT | Value | DEADLOCK~ / QUEUEFULL~ / granted / nil
+ACQUIRE WAIT | ValueAwaited | DEADLOCK~ / QUEUEFULL / granted / nil
 ACQUIRE WAIT | Data | ERR / granted~
 ACQUIREALL | Free | granted / nil
 ACQUIREALL | Awaited | granted / nil

@@ -42,9 +42,9 @@ pub struct MergedWaitGraph {
 }
 
 impl MergedWaitGraph {
-    /// Adds the edges that one node reported. Duplicates of known edges are ignored.
+    /// Adds the edges that one node reported. Duplicates of known edges are ignored, and so are edges that do not apply.
     pub fn add_edges(&mut self, edges: Vec<WaitEdge>) {
-        for edge in edges {
+        for edge in edges.into_iter().filter(|edge| edge.dependency.applies_to(&edge.blocking_wait.wait)) {
             let known = self.edges.entry(edge.hold.clone()).or_default();
             if !known.iter().any(|other| {
                 (other.dependency, &other.blocking_wait.wait.id) == (edge.dependency, &edge.blocking_wait.wait.id)

@@ -231,14 +231,25 @@ fn a_connection_holds_what_it_took_by_set_nx() {
     let cycle = n.search_cycle(one).expect("a cycle");
     let expected = "w1 -> k2 -> v2 -> connection 2 of n -> w2 -> k1 -> v1 -> connection 1 of n -> w1";
     assert_eq!(describe(&cycle, "n", one), expected);
-    // Mixed with LOCK.*: the connection that took k1 waits as an owner for a lock that a holds.
+}
+
+#[test]
+fn a_native_call_does_not_hold_what_its_connection_took_by_set_nx() {
     let mut n = node("n", 0);
     n.taking_connections = HashMap::from([(key("k1"), 1)]);
+    let same_key = n.wait_on_connection(1, "b", false, "k1", HeldBy::from_set_nx_value(b"v1"));
+    assert_eq!((n.graph.find_cycle(same_key), n.search_cycle(same_key)), (None, None));
+    n.graph.remove_wait(same_key);
+
     let a = n.wait_on_connection(9, "a", false, "k1", HeldBy::from_set_nx_value(b"v1"));
     let b = n.wait_on_connection(1, "b", false, "k3", held_by_owner("a"));
-    assert_eq!(n.graph.find_cycle(b), Some(vec![b, a]));
+    assert_eq!((n.graph.find_cycle(b), n.search_cycle(a)), (None, None));
+    n.graph.remove_wait(b);
+
+    let plain = n.wait_on_connection(1, "w", true, "k3", held_by_owner("a"));
+    assert_eq!(n.graph.find_cycle(plain), Some(vec![plain, a]));
     let cycle = n.search_cycle(a).expect("a cycle");
-    assert_eq!(describe(&cycle, "n", a), "a -> k1 -> v1 -> connection 1 of n -> b -> k3 -> a");
+    assert_eq!(describe(&cycle, "n", a), "a -> k1 -> v1 -> connection 1 of n -> w -> k3 -> a");
 }
 
 #[test]
@@ -285,7 +296,7 @@ fn a_value_written_by_two_connections_creates_no_edge() {
     let (mut x, mut y) = (node("x", 0), node("y", 100));
     x.taking_connections = HashMap::from([(key("k1"), 1)]);
     let a = x.wait_on_connection(9, "a", false, "k1", HeldBy::from_set_nx_value(b"v"));
-    x.wait_on_connection(1, "b", false, "k3", held_by_owner("a"));
+    x.wait_on_connection(1, "w", true, "k3", held_by_owner("a"));
     let report = x.graph.wait_report(a).expect("it waits");
     assert!(search_cycle(&[&x, &y], &report).is_some());
     // Either connection could be the holder, so neither of them counts.

@@ -2,8 +2,7 @@
 //!
 //! An edge goes from a waiting call to each call that must end before the awaited lock can be released:
 //! - the waiting calls of the lock's owner, on any connection;
-//! - the call that blocks the connection that took the lock with `SET NX`;
-//! - the `SET NX` that blocks the connection on which the owner got the lock;
+//! - the `SET NX` that blocks the connection on which the lock was taken;
 //! - the call that the holder's release is pipelined behind.
 //!
 //! There are no edges to waiters further ahead in the same queue. Every waiter also waits for the holder, so a cycle over such an edge has
@@ -21,7 +20,7 @@ use slab::Slab;
 pub const MAX_PIPELINED_RELEASES: usize = 256;
 /// How many times a changed wait is reported for deadlock detection. One report may come before other nodes know their part of a cycle.
 const REPORTS_PER_WAIT_CHANGE: u8 = 2;
-/// The index in [`AwaitedKey::holder_parties`] of the connection on which the owner was granted the lock.
+/// The index in [`AwaitedKey::holder_parties`] of the connection on which the lock was taken.
 const GRANT_CONNECTION_INDEX: usize = 2;
 pub(crate) const MAX_EDGES_PER_QUERY: usize = 4096;
 
@@ -47,9 +46,9 @@ struct AwaitedKey {
     key: LockKey,
     held_by: Option<HeldBy>,
     /// The owner and connections that must be unblocked before the lock can be released:
-    /// 0. the owner, or the connection that took the lock with `SET NX`;
+    /// 0. the owner;
     /// 1. the connection on which the holder's release is pipelined behind a blocked call;
-    /// 2. the connection on which the owner was granted the lock.
+    /// 2. the connection on which the lock was taken.
     holder_parties: [Option<usize>; 3],
     wait_count: usize,
     /// How many times this key's waiters were reported for deadlock detection since they or the holder last changed.
@@ -139,7 +138,7 @@ impl WaitGraph {
                     taken_by,
                 ]
             }
-            Some(HeldBy::SetNx { .. }) => [taken_by, None, None],
+            Some(HeldBy::SetNx { .. }) => [None, None, taken_by],
             Some(HeldBy::Readers { .. }) | None => [None, None, None],
         };
         let awaited = &self.keys[index];
@@ -210,7 +209,7 @@ impl WaitGraph {
             parties[0].take_if(|holder| entry.owner == Some(*holder));
             for (kind, party) in parties.into_iter().enumerate().filter_map(|(kind, party)| Some((kind, party?))) {
                 for &next in &self.parties[party].waits {
-                    if kind == GRANT_CONNECTION_INDEX && self.waits[next].owner.is_some() {
+                    if kind == GRANT_CONNECTION_INDEX && !DependencyKind::GrantConnection.applies_to(&self.waits[next].wait) {
                         continue;
                     }
                     if next == start {
@@ -305,7 +304,7 @@ impl WaitGraph {
             for (dependency, party) in parties {
                 let Some(party) = party.and_then(|party| self.by_party.get(&party)) else { continue };
                 for wait in &self.parties[*party].waits {
-                    if dependency == DependencyKind::GrantConnection && self.waits[*wait].owner.is_some() {
+                    if !dependency.applies_to(&self.waits[*wait].wait) {
                         continue;
                     }
                     if edges.len() >= MAX_EDGES_PER_QUERY {

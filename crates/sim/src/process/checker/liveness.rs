@@ -128,17 +128,15 @@ impl Checker {
         let (mut needs, mut waits_for) = (WaitForGraph::new(), WaitForGraph::new());
         for call in self.calls.values() {
             let client_id = call.request.client_id;
-            // A `LOCK.*` call that waits for its own connection's `SET NX` lock waits for itself.
-            let is_blocking = |key: &&Key| match self.locks.get(*key).and_then(|lock| lock.hold.as_ref()) {
-                None => false,
-                Some(hold) if hold.hold_id.owner() != call.request.owner => true,
-                Some(hold) => matches!(hold.hold_id, HoldId::SetNx(_)) && call.request.value.is_none(),
+            let is_blocking = |key: &&Key| {
+                let hold = self.locks.get(*key).and_then(|lock| lock.hold.as_ref());
+                hold.is_some_and(|hold| hold.hold_id.owner() != call.request.owner)
             };
             let keys: Vec<&Key> = call.request.keys.iter().filter(is_blocking).collect();
             let holders = || keys.iter().filter_map(|key| self.holder(key, false));
             // A call needs all its keys but waits for one at a time. The wait-for edge is certain only if a single key is blocked.
             needs.entry(client_id).or_default().extend(keys.iter().filter_map(|key| self.holder(key, true)));
-            // So may a `SET NX` on a key that its client still has as a `LOCK.*` lock, after a release that has failed.
+            // A `SET NX` may wait for itself on a key that its client still has as a `LOCK.*` lock, after a release that has failed.
             let has_own_hold = |key: &Key| {
                 let hold = self.locks.get(key).and_then(|lock| lock.hold.as_ref());
                 hold.is_some_and(
@@ -217,9 +215,10 @@ impl Checker {
     fn holder(&self, key: &[u8], include_uncertain: bool) -> Option<ClientId> {
         let hold = self.locks.get(key)?.hold.as_ref().filter(|hold| !hold.is_claim && !hold.is_provisional)?;
         let client_id = client_of_owner(hold.hold_id.owner())?;
+        let is_set_nx = |call: &Call| call.request.client_id == client_id && call.request.value.is_some();
         if let HoldId::SetNx(value) = &hold.hold_id {
-            // A `SET NX` value belongs to its connection, but only if a rule treated it as a lock.
-            if !self.plan.is_lock_key(key, client_id) {
+            // A `SET NX` value belongs to its connection, but only if a rule treated it as a lock, and only a `SET NX` blocks its release.
+            if !self.plan.is_lock_key(key, client_id) || !self.calls.values().any(is_set_nx) {
                 return None;
             }
             let connection = value.split(|byte| *byte == b'.').nth(1).and_then(|text| std::str::from_utf8(text).ok());
@@ -230,9 +229,7 @@ impl Checker {
             self.connections.get(&client_id).filter(|known| **known == connection || may_be_another)?;
         } else if !include_uncertain {
             // A waiting `SET NX` is identified only by its connection, so it is not linked to a hold that was granted on another
-            // connection.
-            let is_set_nx = |call: &Call| call.request.client_id == client_id && call.request.value.is_some();
-            // Nor is it linked to a hold that was reported on several connections, because each of their nodes knows that hold.
+            // connection. Nor is it linked to a hold that was reported on several connections, because each of their nodes knows that hold.
             let is_known = !hold.is_shared
                 && hold.reported_on.is_some()
                 && hold.reported_on.as_ref() == self.connections.get(&client_id);
@@ -265,6 +262,7 @@ impl Waiter {
         let is_own_connection = |connection: Option<u64>| connection.is_some() && connection == self.connection;
         match &hold.hold_id {
             HoldId::Claimed(_) => false,
+            HoldId::SetNx(_) if self.owner.is_some() => false,
             HoldId::SetNx(value) => {
                 let connection =
                     value.split(|byte| *byte == b'.').nth(1).and_then(|text| std::str::from_utf8(text).ok());
