@@ -1,5 +1,7 @@
 //! As many clients get a dedicated link as the upstream's `maxclients` allows. At any limit, logins, locks and `status` go on working.
 
+mod reserved_connections;
+
 use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, eventually};
 use std::process::Command;
 

@@ -5,8 +5,8 @@ use std::io;
 use std::sync::Mutex;
 
 use super::profiles::{Profile, RequestFilter};
-use crate::relay::{Direction, Filter, Link};
-use crate::reply::{Reply, frame_len};
+use crate::relay::{Direction, Filter, Link, replace_frames};
+use crate::reply::Reply;
 use crate::wire::command;
 
 /// Surrounds the error in the name of the unknown command.
@@ -43,17 +43,4 @@ impl Filter for ProfileFilter {
         });
         link.send(Direction::FromTarget, &replies)
     }
-}
-
-/// Returns each frame that `bytes` completes, or what `replace` returns for it. The rest stays in `incomplete`.
-fn replace_frames(incomplete: &mut Vec<u8>, bytes: &[u8], replace: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Vec<u8> {
-    incomplete.extend_from_slice(bytes);
-    let (mut frames, mut at) = (Vec::new(), 0);
-    while let Some(len) = frame_len(&incomplete[at..]) {
-        let frame = &incomplete[at..at + len];
-        frames.extend_from_slice(replace(frame).as_deref().unwrap_or(frame));
-        at += len;
-    }
-    incomplete.drain(..at);
-    frames
 }

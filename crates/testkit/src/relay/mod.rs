@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 pub use self::attempts::AttemptCounter;
 pub use self::interceptor::{Intercept, Interceptor};
 pub use self::tap::Tap;
+use crate::reply::frame_len;
 
 /// A connection to the target that takes longer than this counts as refused.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,6 +59,19 @@ pub trait Filter: Send + Sync {
     fn outlives_client(&self) -> bool {
         false
     }
+}
+
+/// Returns each frame that `bytes` completes, or what `replace` returns for it. The rest stays in `incomplete`.
+pub fn replace_frames(incomplete: &mut Vec<u8>, bytes: &[u8], replace: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Vec<u8> {
+    incomplete.extend_from_slice(bytes);
+    let (mut frames, mut at) = (Vec::new(), 0);
+    while let Some(len) = frame_len(&incomplete[at..]) {
+        let frame = &incomplete[at..at + len];
+        frames.extend_from_slice(replace(frame).as_deref().unwrap_or(frame));
+        at += len;
+    }
+    incomplete.drain(..at);
+    frames
 }
 
 struct Unfiltered;

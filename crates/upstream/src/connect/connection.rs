@@ -9,7 +9,7 @@ use futures_util::future::LocalBoxFuture;
 
 use super::kill::KillHandle;
 use crate::epoch::MasterIdentity;
-use crate::servers::capacity::{LimitReached, Usage};
+use crate::servers::capacity::{LimitReached, ServerConnections};
 use crate::transport::socket::{Reader, Socket, Writer};
 use crate::transport::write_buffer::WriteBuffer;
 use crate::wire::is_connection_rejection;
@@ -41,7 +41,7 @@ pub struct ConnectedLink {
     /// The upstream's Unix time in µs; `None` if it was not reported.
     pub(crate) server_time_us: Option<u64>,
     /// The server's connections as of the handshake; `None` if it did not report them.
-    pub(crate) server_usage: Option<Usage>,
+    pub(crate) server_connections: Option<ServerConnections>,
     /// The limit whose reserve the connection uses, so that no client may keep it.
     pub(crate) reached_limit: Option<LimitReached>,
     /// Only for a virtual connection to a cluster, which opens its links to the nodes later: who they are for.
@@ -74,7 +74,7 @@ impl ConnectedLink {
             identity: MasterIdentity::default(),
             good_replicas: None,
             server_time_us: None,
-            server_usage: None,
+            server_connections: None,
             reached_limit: None,
             node_link_holder: None,
             needs_auth: false,

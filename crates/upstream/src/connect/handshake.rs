@@ -9,7 +9,7 @@ use super::connection::{ConnectError, ConnectResult, ConnectedLink};
 use super::key::{Credentials, Identity, LinkKey, service_credentials};
 use crate::ReplicationInfo;
 use crate::epoch::MasterIdentity;
-use crate::servers::capacity::Usage;
+use crate::servers::capacity::ServerConnections;
 use crate::wire::{
     INFO_REPLICATION_COMMAND, command_bytes, info_field, info_shows_cluster, is_busy_error, is_noauth, parse_number,
     select_command, valkey_major_version,
@@ -19,6 +19,8 @@ use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame::decode;
 
 const HELLO_RESP3_COMMAND: &[u8] = b"*2\r\n$5\r\nHELLO\r\n$1\r\n3\r\n";
+const RESERVED_SETTING: &[u8] = b"maxclients-reserved";
+const SUBNETS_SETTING: &[u8] = b"priority-subnets";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HandshakeMode<'a> {
@@ -163,17 +165,47 @@ impl LinkHandshake<'_> {
             link.identity = MasterIdentity::from_info(info, replication);
             link.good_replicas = ReplicationInfo(replication).good_replicas();
         }
-        link.server_usage = Usage::of_server(&replies[first + 3]);
+        link.server_connections = ServerConnections::from_info(&replies[first + 3]);
         link.server_time_us = info_field(info, "server_time_usec").and_then(parse_number);
         link.is_cluster_node = info_shows_cluster(info);
         link.may_stall_pipelines = valkey_major_version(info).is_some_and(|major| major >= 9);
+        if let Some(connections) = link.server_connections
+            && let Some(priority_count) = connections.priority_count
+        {
+            let reserved_for_others = self.query_reserved_for_others(priority_count).await?;
+            self.link.server_connections = Some(ServerConnections { reserved_for_others, ..connections });
+        }
         Ok(id.clone())
+    }
+
+    /// How many connections the server keeps for its `priority-subnets`, or 0 if this node is in them. `None` if the server refuses to tell.
+    async fn query_reserved_for_others(&mut self, priority_count: u64) -> ConnectResult<Option<u64>> {
+        let requests = [RESERVED_SETTING, SUBNETS_SETTING].map(|name| command_bytes(&[b"CONFIG", b"GET", name]));
+        let replies = self.link.request_many(&requests.concat(), requests.len()).await?;
+        let reserved = setting_in(&replies[0], RESERVED_SETTING).and_then(parse_number::<u64>);
+        let Some((reserved, subnets)) = reserved.zip(setting_in(&replies[1], SUBNETS_SETTING)) else { return Ok(None) };
+        let is_enforced = reserved > 0 && !subnets.trim_ascii().is_empty();
+        let is_exempt = !is_enforced || (priority_count > 0 && self.query_has_priority().await?);
+        Ok(Some(if is_exempt { 0 } else { reserved }))
+    }
+
+    /// Whether the server shows the flag `H` for this link. Its address cannot be compared with the subnets here, because of NAT.
+    async fn query_has_priority(&mut self) -> ConnectResult<bool> {
+        let id = self.link.client_id.to_string();
+        let reply = self.link.request_one(&command_bytes(&[b"CLIENT", b"LIST", b"ID", id.as_bytes()])).await?;
+        let flags = reply.split(|byte| *byte == b' ').find_map(|field| field.strip_prefix(b"flags="));
+        Ok(flags.is_some_and(|flags| flags.contains(&b'H')))
     }
 
     /// Whether the client ID and run ID are known, or the server is too busy to report them. Asking again as another user is then useless.
     fn is_id_query_done(&self) -> bool {
         self.link.is_server_busy || (self.link.client_id > 0 && self.link.run_id.is_some())
     }
+}
+
+/// The value of `name` in a reply to `CONFIG GET`.
+fn setting_in<'a>(reply: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+    decode(reply).ok()?.get(name)?.as_bytes()
 }
 
 fn client_id_in_hello(reply: &[u8]) -> Option<u64> {

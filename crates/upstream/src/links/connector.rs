@@ -115,7 +115,7 @@ impl ServerConnector {
         self.server_health.record_rtt(duration / ROUND_TRIPS_PER_CONNECT);
         self.peer_monitor.add_connection(&connected.writer);
         if matches!(mode, HandshakeMode::Full | HandshakeMode::Named(_)) {
-            connected.reached_limit = self.server_health.capacity.record_new_link(connected.server_usage);
+            connected.reached_limit = self.server_health.capacity.record_new_link(connected.server_connections);
             if !connected.is_server_busy {
                 self.server_health.info_permissions.record(&key.identity, connected.run_id.is_some());
             }

@@ -2,6 +2,8 @@
 //! logins and other nodes.
 //!
 //! Other nodes and direct clients use the same server, so no count of our own would do. Each handshake reads the server's.
+//!
+//! Valkey 9.2 can keep `maxclients-reserved` connections for clients from its `priority-subnets`. A node outside those has a lower limit.
 
 use std::convert::Infallible;
 use std::os::fd::{AsFd, AsRawFd};
@@ -27,14 +29,37 @@ pub struct Usage {
     max: u64,
 }
 
-impl Usage {
+/// A server's connections, as one handshake has read them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServerConnections {
+    pub all: Usage,
+    /// How many are from the `priority-subnets`; `None` if the server has no such setting.
+    pub priority_count: Option<u64>,
+    /// How many of `maxclients` this node cannot get; `None` if the link's user may not ask.
+    pub reserved_for_others: Option<u64>,
+}
+
+impl ServerConnections {
     /// Reads the reply to `INFO clients`. The connections between the servers of a cluster count towards `maxclients` too.
-    pub fn of_server(info: &[u8]) -> Option<Usage> {
+    pub fn from_info(info: &[u8]) -> Option<ServerConnections> {
         let number = |name| info_field(info, name).and_then(parse_number::<u64>);
         let used = number("connected_clients")? + number("cluster_connections").unwrap_or(0);
-        Some(Usage { used, max: number("maxclients").filter(|max| *max > 0)? })
+        let all = Usage { used, max: number("maxclients").filter(|max| *max > 0)? };
+        let priority_count = number("connected_priority_clients");
+        Some(ServerConnections { all, priority_count, reserved_for_others: priority_count.is_none().then_some(0) })
     }
 
+    /// The limit that leaves this node the least room.
+    fn tightest_usage(self, reserved_for_others: u64) -> Usage {
+        let without_priority = Usage {
+            used: self.all.used.saturating_sub(self.priority_count.unwrap_or(0)),
+            max: self.all.max.saturating_sub(reserved_for_others),
+        };
+        if without_priority.room() < self.all.room() { without_priority } else { self.all }
+    }
+}
+
+impl Usage {
     /// A new descriptor gets the lowest free number, so all below it are in use.
     fn of_open_files() -> Option<Usage> {
         let (max, _) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
@@ -85,6 +110,8 @@ pub struct Capacity {
 #[derive(Default)]
 struct State {
     latest_usage: Option<Usage>,
+    /// As read by the latest handshake that could.
+    reserved_for_others: u64,
     /// The room that the latest handshake has found.
     latest_room: u64,
     report_count: u64,
@@ -93,8 +120,14 @@ struct State {
 
 impl Capacity {
     /// Records what a new link's handshake has read. Returns the limit whose reserve that link uses, if any.
-    pub fn record_new_link(&self, server: Option<Usage>) -> Option<LimitReached> {
-        let (room, mut state) = (room(server, Usage::of_open_files()), self.state.lock());
+    pub fn record_new_link(&self, connections: Option<ServerConnections>) -> Option<LimitReached> {
+        let files = Usage::of_open_files();
+        let mut state = self.state.lock();
+        if let Some(reserved) = connections.and_then(|connections| connections.reserved_for_others) {
+            state.reserved_for_others = reserved;
+        }
+        let server = connections.map(|connections| connections.tightest_usage(state.reserved_for_others));
+        let room = room(server, files);
         state.latest_room = room.unwrap_or(0);
         if server.is_some() {
             state.latest_usage = server;
@@ -161,6 +194,29 @@ mod tests {
 
     use super::*;
 
+    fn plain(all: Usage) -> ServerConnections {
+        ServerConnections { all, priority_count: None, reserved_for_others: Some(0) }
+    }
+
+    #[test]
+    fn connections_for_priority_subnets_lower_the_limit_of_the_other_clients() {
+        let capacity = Capacity::default();
+        for (used, priority_count, reserved_for_others, reached) in [
+            (64, 0, Some(20), None),
+            (65, 0, Some(20), Some(Usage { used: 65, max: 80 })),
+            (65, 0, None, Some(Usage { used: 65, max: 80 })),
+            (74, 10, Some(20), None),
+            (85, 50, Some(20), Some(Usage { used: 85, max: 100 })),
+            (1, 0, Some(200), Some(Usage { used: 1, max: 0 })),
+            (84, 0, Some(0), None),
+        ] {
+            let all = Usage { used, max: 100 };
+            let connections = ServerConnections { all, priority_count: Some(priority_count), reserved_for_others };
+            let expected = reached.map(LimitReached::Connections);
+            assert_eq!(capacity.record_new_link(Some(connections)), expected, "{connections:?}");
+        }
+    }
+
     #[test]
     fn the_reserve_is_a_tenth_within_bounds() {
         for (max, for_clients) in [(10, 5), (100, 84), (1000, 900), (10_000, 9744)] {
@@ -172,20 +228,20 @@ mod tests {
     #[test]
     fn a_server_that_does_not_name_its_limit_has_none() {
         let info = b"connected_clients:7\r\ncluster_connections:4\r\nmaxclients:100\r\n";
-        assert_eq!(Usage::of_server(info), Some(Usage { used: 11, max: 100 }));
-        assert_eq!(Usage::of_server(b"connected_clients:7\r\n"), None);
-        assert_eq!(Usage::of_server(b"-NOPERM no permissions\r\n"), None);
+        assert_eq!(ServerConnections::from_info(info), Some(plain(Usage { used: 11, max: 100 })));
+        assert_eq!(ServerConnections::from_info(b"connected_clients:7\r\n"), None);
+        assert_eq!(ServerConnections::from_info(b"-NOPERM no permissions\r\n"), None);
     }
 
     #[test]
     fn one_link_finds_out_for_all_who_wait_whether_the_server_is_still_full() {
         let (capacity, full) = (Capacity::default(), Usage { used: 90, max: 100 });
-        assert_eq!(capacity.record_new_link(Some(full)), Some(LimitReached::Connections(full)));
+        assert_eq!(capacity.record_new_link(Some(plain(full))), Some(LimitReached::Connections(full)));
         for (found, is_admitted) in [(full, false), (Usage { used: 1, max: 100 }, true)] {
             let first = capacity.begin_opening().now_or_never().unwrap().unwrap();
             let mut second = Box::pin(capacity.begin_opening());
             assert!((&mut second).now_or_never().is_none());
-            capacity.record_new_link(Some(found));
+            capacity.record_new_link(Some(plain(found)));
             drop(first);
             assert_eq!(second.now_or_never().unwrap().is_ok(), is_admitted);
         }
