@@ -52,7 +52,7 @@ pub(super) struct AdminState {
 }
 
 impl AdminState {
-    /// Runs one `LOCK.*` command and returns its reply as JSON. `db` defaults to the upstream URL's database. Dropping the future cancels
+    /// Runs one `LOCK.*` command and returns its reply as JSON. `db` defaults to the setting `default_db`. Dropping the future cancels
     /// the command, as a client disconnect would.
     pub async fn run_lock_command(&self, db: Option<Db>, args: &[&[u8]]) -> ApiResult<Value> {
         let mut command = LockCommand::parse(args).map_err(|error| lock_error_to_http(&error.to_string()))?;

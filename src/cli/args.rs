@@ -38,6 +38,9 @@ pub(super) struct CliArgs {
     /// The upstream: redis://, rediss://, redis-sentinel://, redis-cluster://, redis-quorum://, unix:///path or embedded [default: embedded]
     #[arg(long, global = true, value_name = "URL")]
     pub upstream: Option<String>,
+    /// The database of clients that send no SELECT; required if the upstream's URL names another than 0 [default: 0]
+    #[arg(long, global = true, value_name = "N")]
+    pub default_db: Option<String>,
     /// Serve clients that retry a lock on these keys in order of arrival, such as '*'; can be repeated
     #[arg(long, global = true, value_name = "GLOB")]
     pub fair: Vec<String>,

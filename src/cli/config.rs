@@ -5,7 +5,7 @@ use std::path::Path;
 
 use nix::unistd::{AccessFlags, access};
 
-use super::output::{CliResult, load_config, print, report_config_problems};
+use super::output::{CliResult, load_node_config, print, report_config_problems};
 use super::table::now_ms;
 use crate::admin::find_state_dir_problem;
 use lockgate_config as config;
@@ -50,7 +50,7 @@ pub(super) fn check_config(sources: &ConfigSources) -> CliResult {
 }
 
 pub(super) fn print_config(sources: &ConfigSources, defaults: bool) -> CliResult {
-    print(&if defaults { config::dump_defaults() } else { config::dump_config(&load_config(sources)?) })
+    print(&if defaults { config::dump_defaults() } else { config::dump_config(&load_node_config(sources)?) })
 }
 
 /// Checks the files and programs that the configuration names.

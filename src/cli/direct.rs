@@ -22,7 +22,6 @@ pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(super) struct DirectConnection {
     client: Rc<RefCell<BlockingClient>>,
-    /// The database number from the upstream URL.
     pub db: Db,
 }
 
@@ -46,9 +45,20 @@ pub(super) struct ScannedStringKey {
 }
 
 impl DirectConnection {
+    /// Connects to a server of the upstream, in the database of its URL.
     pub(super) fn connect(server: &ServerTarget, timeout: Duration) -> io::Result<DirectConnection> {
-        let client = server.connect(timeout)?;
-        Ok(DirectConnection { client: Rc::new(RefCell::new(client)), db: server.endpoint.db })
+        DirectConnection::connect_in(server, server.endpoint.db(), timeout)
+    }
+
+    /// A server starts every connection in database 0, so its user needs no permission to select that.
+    pub(super) fn connect_in(server: &ServerTarget, db: Db, timeout: Duration) -> io::Result<DirectConnection> {
+        let mut server = server.clone();
+        server.endpoint.named_db = (db != 0).then_some(db);
+        Ok(DirectConnection::new(server.connect(timeout)?, db))
+    }
+
+    pub(super) fn new(client: BlockingClient, db: Db) -> DirectConnection {
+        DirectConnection { client: Rc::new(RefCell::new(client)), db }
     }
 
     /// Asks the server not to count this connection's reads as uses of keys, on which eviction depends. One before Redis 7.2 refuses.

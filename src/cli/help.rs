@@ -47,8 +47,8 @@ fn has_effect(flag: &str, subcommand: &[&str]) -> bool {
         ["locks", "acquire" | "extend" | "release"] => &["config", "listen"],
         ["ping"] => &["config", "listen", "upstream"],
         ["learn"] => &["config", "listen", "fair"],
-        ["locks", "import"] => &["config", "upstream"],
-        ["check" | "locks", ..] => &["config", "upstream", "fair"],
+        ["locks", "import"] => &["config", "upstream", "default_db"],
+        ["check" | "locks", ..] => &["config", "upstream", "default_db", "fair"],
         _ => &[],
     };
     flags.contains(&flag)

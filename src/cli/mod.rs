@@ -44,7 +44,7 @@ use output::{CliResult, EXIT_USAGE, fail, load_config, print, report_config_prob
 
 /// Runs the subcommand that the arguments select. The exit code is 0 for success, 1 for a failure and 2 for a usage error.
 pub fn run() -> ExitCode {
-    let CliArgs { command, config, listen, admin, upstream, fair } = match parse_arguments() {
+    let CliArgs { command, config, listen, admin, upstream, default_db, fair } = match parse_arguments() {
         Ok(arguments) => arguments,
         Err(error) => {
             let raw_args: Vec<String> = std::env::args_os().map(|text| text.to_string_lossy().into_owned()).collect();
@@ -53,7 +53,7 @@ pub fn run() -> ExitCode {
             return ExitCode::from(if error.use_stderr() { EXIT_USAGE } else { 0 });
         }
     };
-    let mut sources = ConfigSources::with_process_env(CliFlags { config, listen, admin, upstream, fair });
+    let mut sources = ConfigSources::with_process_env(CliFlags { config, listen, admin, upstream, default_db, fair });
     // Treats an empty `LOCKGATE_CONNECT` as unset, also where the configuration file refers to it as `${LOCKGATE_CONNECT}`.
     sources.environment.retain(|name, value| name != CONNECT_URL_ENV_VAR || !value.is_empty());
     let command = command.unwrap_or(CliCommand::Serve { hint: false, take_over: false });

@@ -57,6 +57,11 @@ pub(super) fn report_busy_lock(request: &LockRequest, freeze: Option<String>) ->
 }
 
 pub(super) fn load_config(sources: &ConfigSources) -> CliResult<LoadedConfig> {
+    lockgate_config::load_for_subcommand(sources).map_err(|problems| report_config_problems(&problems))
+}
+
+/// Fails wherever a node would not start with this configuration.
+pub(super) fn load_node_config(sources: &ConfigSources) -> CliResult<LoadedConfig> {
     lockgate_config::load(sources).map_err(|problems| report_config_problems(&problems))
 }
 

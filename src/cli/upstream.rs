@@ -8,7 +8,7 @@ use super::direct::{DirectConnection, REPLY_TIMEOUT};
 use anyhow::{Context, anyhow, bail};
 use lockgate_config::Config;
 use lockgate_config::url::{Address, ClusterSeeds, Endpoint, QuorumMembers, Upstream};
-use lockgate_core::domain::WallClock;
+use lockgate_core::domain::{Db, WallClock};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::{KeyLayout, Store, companion};
 use lockgate_telemetry::log::print_error;
@@ -38,9 +38,9 @@ pub(super) struct MasterConnections {
 }
 
 impl MasterConnections {
-    pub(super) fn connect(config: &Config) -> anyhow::Result<MasterConnections> {
+    pub(super) fn connect(config: &Config, db: Db) -> anyhow::Result<MasterConnections> {
         let connect_to = |server: &ServerTarget| {
-            DirectConnection::connect(server, REPLY_TIMEOUT)
+            DirectConnection::connect_in(server, db, REPLY_TIMEOUT)
                 .map_err(|error| anyhow!("could not connect to {server}: {error}"))
         };
         let tls = load_upstream_tls(config)?;

@@ -544,7 +544,8 @@ fn a_busy_admin_port_is_fatal_only_if_configured_explicitly() {
 #[test]
 fn the_default_database_is_the_one_that_clients_start_in() {
     let server = RedisServer::start();
-    let lockgate = Lockgate::serve(&["--upstream", &format!("{}/2", server.url()), "--admin", "127.0.0.1:0"], None);
+    let url = format!("{}/1", server.url());
+    let lockgate = Lockgate::serve(&["--upstream", &url, "--default-db", "2", "--admin", "127.0.0.1:0"], None);
     let admin = Admin::of(&lockgate);
     assert!(lockgate.wire().run("LOCK.ACQUIRE .. ann TTL 600000").int() > 0);
     assert_eq!(admin.ask_with("LOCK", "/api/terraform/%2E%2E", &[], &info("one")).status, 423);

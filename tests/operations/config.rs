@@ -99,6 +99,7 @@ const WHOLE_FILE: &str = r#"
 listen = "unix:///run/lockgate.sock"
 admin = "off"
 upstream = "redis://app@10.0.0.5:7000/3"
+default_db = 3
 upstream_password_file = "PASSWORD_FILE"
 data_dir = "lockgate-data"
 workers = 4
@@ -158,7 +159,7 @@ fn every_key_of_a_whole_file_is_read() {
     let Upstream::Standalone(upstream) = &config.upstream else { panic!("{:?}", config.upstream) };
     assert_eq!(upstream.address, Address::Tcp { host: "10.0.0.5".into(), port: 7000 });
     assert_eq!((upstream.user.as_deref(), upstream.current_password().as_deref()), (Some("app"), Some("p@ss word")));
-    assert_eq!(upstream.db, 3);
+    assert_eq!((upstream.named_db, config.default_db), (Some(3), Some(3)));
     assert_eq!(config.data_dir, Some("lockgate-data".into()));
     assert_eq!((config.workers, config.worker_count(), config.max_queue), (4, 4, 17));
     assert_eq!(config.max_ttl, Some(Duration::from_secs(5400)));

@@ -9,15 +9,15 @@ fn lockgate(line: &str) -> Output {
 
 #[test]
 fn help_lists_only_the_flags_with_an_effect_and_the_others_are_accepted() {
-    let all = ["--config", "--listen", "--admin", "--upstream", "--fair"];
+    let all = ["--config", "--listen", "--admin", "--upstream", "--default-db", "--fair"];
     for (subcommand, expected) in [
         ("", &all[..]),
         ("serve", &all),
         ("config check", &all),
         ("exec", &["--config", "--listen"]),
         ("status", &["--config", "--listen"]),
-        ("check", &["--config", "--upstream", "--fair"]),
-        ("locks list", &["--config", "--upstream", "--fair"]),
+        ("check", &["--config", "--upstream", "--default-db", "--fair"]),
+        ("locks list", &["--config", "--upstream", "--default-db", "--fair"]),
         ("locks history", &["--config", "--listen"]),
         ("audit verify", &[]),
         ("completions", &[]),

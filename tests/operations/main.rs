@@ -6,6 +6,7 @@ mod admin;
 mod bench_cli;
 mod check_cli;
 mod config;
+mod default_db;
 mod dependencies;
 mod docs;
 mod events;

@@ -6,6 +6,13 @@ const EARLIER_DEFAULTS: &[(&str, &str)] = &[("links.own_max", "1000"), ("max_ttl
 /// Settings without an effect. They still load, but `config dump` leaves them out.
 const UNLISTED_SETTINGS: &[&str] = &["links.retries", "limits.waiting_per_connection"];
 
+/// The variable that an upgrade adds to a configuration whose upstream URL names a database other than 0.
+pub fn added_variable(config: &str) -> Option<(&'static str, String)> {
+    let settings: toml::Table = config.parse().unwrap();
+    let db = lockgate_config::url::Upstream::parse(settings.get("upstream")?.as_str()?).ok()?.db();
+    (db != 0 && !settings.contains_key("default_db")).then(|| ("LOCKGATE_DEFAULT_DB", db.to_string()))
+}
+
 pub fn is_changed_setting(name: &str, value: &str) -> bool {
     EARLIER_DEFAULTS.contains(&(name, value)) || UNLISTED_SETTINGS.contains(&name)
 }

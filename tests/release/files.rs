@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::Release;
 use crate::builds::{Build, released_source, stdout, stop};
-use crate::changes::is_changed_setting;
+use crate::changes::{added_variable, is_changed_setting};
 use crate::fixtures::{copy_folder, includes};
 use crate::keyspace::{self, CENTURY, Topology};
 use lockgate_testkit::{Lockgate, RedisServer, Reply};
@@ -55,6 +55,7 @@ fn configurations(release: &Release) -> Vec<(String, String)> {
 fn dump(release: &Release, build: &Build, fixture: &str) -> String {
     let mut command = build.command(&format!("config dump --config {fixture}"));
     command.current_dir(release.fixtures().path("")).env("ADMIN_TOKEN", "a-long-token-for-the-admin");
+    command.envs(added_variable(&release.fixtures().read(fixture)));
     stdout(command.output().unwrap())
 }
 
@@ -86,6 +87,7 @@ pub fn the_same_settings_work_as_environment_variables(release: &Release) {
             command.env(format!("LOCKGATE_{}", name.replace('.', "__").to_uppercase()), value);
         }
         command.env("LOCKGATE_LIMITS__PROXY_TRUSTED", "[\"unix\"]");
+        command.envs(added_variable(&release.fixtures().read(&written)));
         let today = stdout(command.output().unwrap());
         assert_has_settings(&today, &release.fixtures().read(&dumped), |name| settings.contains_key(name));
     }

@@ -155,8 +155,8 @@ fn nodes_recover_from_a_long_script(threshold_ms: &str, db: u32) {
                           local till = now() + 3 while now() < till do end";
     let server = RedisServer::start_with(ServerKind::Redis70, &["--busy-reply-threshold", threshold_ms]);
     let url = format!("{}/{db}", server.url());
-    let config = "[nodes]\nheartbeat = '100ms'\ntimeout = '1s'\n";
-    let nodes = [(); 2].map(|()| Lockgate::serve(&["--upstream", &url], Some(config)));
+    let config = format!("default_db = {db}\n[nodes]\nheartbeat = '100ms'\ntimeout = '1s'\n");
+    let nodes = [(); 2].map(|()| Lockgate::serve(&["--upstream", &url], Some(&config)));
     let mut direct = server.wire();
     let await_whole = |direct: &mut Wire| {
         eventually("both watch links are subscribed and tracking", || {

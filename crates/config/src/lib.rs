@@ -25,7 +25,7 @@ pub use files::{read_normalized_acl, read_raw_acl_file};
 pub(crate) use keys::{ReloadPolicy, SettingSpec};
 pub use live::{ConfigChanges, LiveConfig, SetError, diff_configs};
 pub use load::sources::{CONNECT_URL_ENV_VAR, CliFlags, ConfigSources};
-pub use load::{LoadedConfig, load, load_despite_errors};
+pub use load::{LoadedConfig, load, load_despite_errors, load_for_subcommand};
 pub use lockgate_core::locks::victim::VictimPolicy as VictimConfig;
 pub use networks::IpNetworkSet;
 pub use password_source::{PasswordError, PasswordSource};

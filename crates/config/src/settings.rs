@@ -77,6 +77,8 @@ settings! {
         /// The upstream: redis://[user:password@]host:port[/db], unix:///path or embedded.
         // Includes the password even if that came from a file or a command.
         upstream: Upstream = Upstream::Embedded;
+        /// Database of clients that send no SELECT; empty means 0, and is an error if the upstream's URL names another.
+        default_db: Option<u32> = None;
         /// File that contains only the upstream's password; a change applies at once.
         upstream_password_file: Option<PathBuf> = None;
         /// Shell command, or list of program and arguments, that prints the upstream's password or token.
@@ -140,6 +142,16 @@ settings! {
 }
 
 impl Config {
+    /// The database of a client that has sent no `SELECT`.
+    pub fn initial_db(&self) -> u32 {
+        self.default_db.unwrap_or(0)
+    }
+
+    /// The database of a subcommand that bypasses the nodes: that of the upstream's URL, or else the one in which a node would start it.
+    pub fn direct_db(&self) -> u32 {
+        self.upstream.endpoint().and_then(|endpoint| endpoint.named_db).unwrap_or(self.initial_db())
+    }
+
     /// The global limit on leases that is in effect.
     pub fn lease_limit(&self) -> Option<Duration> {
         let needs_limit = self.failover.strict || matches!(self.upstream, Upstream::Quorum(_));

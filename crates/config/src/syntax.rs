@@ -311,6 +311,15 @@ impl SettingValue for u32 {
     }
 }
 
+impl SettingValue for Option<u32> {
+    fn from_toml(value: &RawValue) -> Result<Self, ValueError> {
+        if value.as_text() == Some("") { Ok(None) } else { u32::from_toml(value).map(Some) }
+    }
+    fn to_toml(&self) -> String {
+        self.map_or_else(|| toml_quoted(""), |number| number.to_toml())
+    }
+}
+
 impl SettingValue for ReplicaRequirement {
     fn from_toml(value: &RawValue) -> Result<Self, ValueError> {
         match u32::from_toml(value) {

@@ -77,7 +77,7 @@ impl ExpiryWatcher<'_> {
     /// Lists the held locks and tracks their leases. Does nothing on a quorum.
     async fn track_existing_locks(&self, skips_scan: bool) {
         let store = &*self.node.store;
-        let db = self.router.default_db();
+        let db = self.node.settings.initial_db;
         let service = self.router.service_caller(db);
         let mut args = LockListArgs { count: Some(KEYS_PER_SCAN_PAGE), skips_scan, ..LockListArgs::default() };
         while self.node.events.has_consumers() && Store::has_single_master(&service) {

@@ -92,6 +92,7 @@ fn local_node(settings: &LockSettings, now_us: u64) -> LocalNode {
         tls_address: settings.advertised_tls_address.as_str().into(),
         host_id: settings.host_id.as_str().into(),
         url_db: settings.url_db,
+        initial_db: settings.initial_db,
         heartbeat_interval_ms: settings.heartbeat_ms.max(1),
         peer_timeout_ms: settings.node_timeout_ms.max(1),
     }

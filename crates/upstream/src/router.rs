@@ -118,9 +118,9 @@ impl Router {
         result
     }
 
-    /// The database that a new client connection starts in.
+    /// The database in the upstream's URL, which has Lockgate's own keys. Clients may start in another.
     pub fn default_db(&self) -> Db {
-        self.context.endpoint.db
+        self.context.endpoint.db()
     }
 
     pub fn read_buffer(&self) -> &Rc<RefCell<Box<[u8]>>> {

@@ -13,16 +13,16 @@ use crate::cli::args::ConnectArgs;
 use crate::cli::client::{ServerTarget, error_text, lossy_text};
 use crate::cli::connect::{connect_urls, resolve_nodes, select_node};
 use crate::cli::locks::lacks_embedded_server;
-use crate::cli::output::{CliResult, fail, load_config};
+use crate::cli::output::{CliResult, fail, load_node_config};
 
 /// The beginnings of the names of the settings that the findings depend on. A password's file or command is not used on a node's word.
-const COPIED_SETTINGS: [&str; 5] = ["upstream_tls.", "data_dir", "failover.", "max_ttl", "wait_replicas"];
+const COPIED_SETTINGS: [&str; 6] = ["upstream_tls.", "default_db", "data_dir", "failover.", "max_ttl", "wait_replicas"];
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 const MASKED_PASSWORD: &str = ":***@";
 
 /// That of the node in `--connect`; else the own, if it names an upstream; else that of a node that runs.
 pub(super) fn config_to_check(sources: &ConfigSources, connect: &ConnectArgs) -> CliResult<Config> {
-    let own = load_config(sources)?;
+    let own = load_node_config(sources)?;
     let names_upstream =
         own.file.is_some() || own.origins.contains_key("upstream") || own.config.upstream != Upstream::Embedded;
     if connect.connect.is_empty() && (names_upstream || sources.flags.upstream.is_some()) {
@@ -63,7 +63,7 @@ fn read_config(node: &ServerTarget, sources: &ConfigSources) -> anyhow::Result<C
         .iter()
         .any(|source| sources.env_var(&format!("LOCKGATE_UPSTREAM_PASSWORD_{source}")).is_some());
     sources.flags.upstream = Some(unmask(&setting("upstream").context("it names none")?, node, has_password_source)?);
-    let config = lockgate_config::load(&sources)
+    let config = lockgate_config::load_for_subcommand(&sources)
         .map_err(|problems| anyhow::anyhow!(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")))?;
     let config = LiveConfig::new(config.config);
     config.set(&Vec::from_iter(setting("lock_keys").map(|rules| ("lock_keys", rules))))?;

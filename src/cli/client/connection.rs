@@ -26,7 +26,7 @@ use lockgate_resp::protocol::handshake::is_resp3_refusal;
 const MESSAGE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl ServerTarget {
-    /// Connects within `timeout`, switches to RESP3 if the server has it, authenticates and selects the database.
+    /// Connects within `timeout`, switches to RESP3 if the server has it, authenticates, and selects the database that the URL names.
     pub fn connect(&self, timeout: Duration) -> io::Result<BlockingClient> {
         let lacks_resp3 = |error: &redis::RedisError| {
             error.kind() == ErrorKind::RESP3NotSupported
@@ -41,8 +41,8 @@ impl ServerTarget {
         if client.resp == Resp::V2 && self.endpoint.password.is_none() {
             fail_on_error_reply(&client.call(&[b"PING"])?).map_err(|error| self.add_login_hint(error))?;
         }
-        if self.endpoint.db != 0 {
-            fail_on_error_reply(&client.call(&[b"SELECT", self.endpoint.db.to_string().as_bytes()])?)?;
+        if let Some(db) = self.endpoint.named_db {
+            fail_on_error_reply(&client.call(&[b"SELECT", db.to_string().as_bytes()])?)?;
         }
         Ok(client)
     }

@@ -63,7 +63,7 @@ impl ServerTarget {
             Address::Unix(path) => ConnectionAddr::Unix(path),
             Address::Unresolved(reason) => return Err(io::Error::other(reason.to_string()).into()),
         };
-        let settings = self.login().set_db(self.endpoint.db.into());
+        let settings = self.login().set_db(self.endpoint.db().into());
         redis::Client::open(address.into_connection_info()?.set_redis_settings(settings))
     }
 }
@@ -100,10 +100,15 @@ impl lockgate_client::Connector for NodeConnector {
         config: AsyncConnectionConfig,
     ) -> BoxFuture<'_, RedisResult<MultiplexedConnection>> {
         Box::pin(async move {
-            let stream = self.find_node(info.addr()).open_stream().await?;
-            let (connection, driver) =
+            let node = self.find_node(info.addr());
+            let stream = node.open_stream().await?;
+            let (mut connection, driver) =
                 MultiplexedConnection::new_with_config(info.redis_settings(), stream, config).await?;
             tokio::spawn(driver);
+            // The `redis` crate selects every database but 0.
+            if node.endpoint.named_db == Some(0) {
+                redis::cmd("SELECT").arg(0).exec_async(&mut connection).await?;
+            }
             Ok(connection)
         })
     }

@@ -33,14 +33,15 @@ pub(super) struct DirectLocks<'a> {
 }
 
 impl DirectLocks<'_> {
-    /// Releases each lock regardless of its holder, and hands it over to the next waiter.
-    pub(super) fn force(&self, keys: &[String]) -> CliResult {
+    /// Releases each lock regardless of its holder, and hands it over to the next waiter. `in_url_db` is where the nodes store what they
+    /// have detected.
+    pub(super) fn force(&self, keys: &[String], in_url_db: &MasterConnections) -> CliResult {
         let DirectLocks { masters, rules } = self;
         let (store, mut status) = (masters.lock_store(masters.cluster_slots.is_some()).map_err(fail)?, Ok(()));
         for name in keys {
             let connection = masters.master_for_key(name.as_bytes());
             let key = LockKey::new(connection.db, name.as_bytes());
-            let is_rule_key = is_lock_by_name(rules, &key.name) || self.is_detected_lock(&store, &key);
+            let is_rule_key = is_lock_by_name(rules, &key.name) || self.is_detected_lock(&store, &key, in_url_db);
             match block_on(store.release(&connection.caller(), &key, None, None, &[], script_context(), is_rule_key)) {
                 Ok(freed) if freed.outcome == HolderOutcome::Applied => {
                     let record =
@@ -78,10 +79,10 @@ impl DirectLocks<'_> {
     }
 
     /// Whether `key` is of a family that the nodes have detected, and has a token and an expiry.
-    fn is_detected_lock(&self, store: &Store, key: &LockKey) -> bool {
+    fn is_detected_lock(&self, store: &Store, key: &LockKey, in_url_db: &MasterConnections) -> bool {
         let detected_scope = || {
             let Detected { families, .. } =
-                block_on(read_detected(&self.masters.master_for_key(DETECTED_KEY).caller())).unwrap_or_default();
+                block_on(read_detected(&in_url_db.master_for_key(DETECTED_KEY).caller())).unwrap_or_default();
             families.iter().find(|family| family.has_key(key)).map(|family| KeyScope::Detected(family.tokens))
         };
         let read =

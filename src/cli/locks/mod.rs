@@ -22,6 +22,7 @@ use direct::{DirectHolds, DirectLocks};
 use listing::{LockPrinter, OutputFormat};
 use lockgate_config::url::Upstream;
 use lockgate_config::{Config, ConfigSources};
+use lockgate_telemetry::log::print_error;
 use lockgate_upstream::embedded;
 use node::NodeLocks;
 
@@ -54,8 +55,16 @@ pub(super) fn lacks_embedded_server(config: &Config) -> bool {
 }
 
 fn run_on_upstream(config: &Config, command: &LocksCommand) -> CliResult {
-    let masters =
-        MasterConnections::connect(config).map_err(|reason| fail(format!("could not query the upstream: {reason}")))?;
+    let connect = |db| {
+        MasterConnections::connect(config, db).map_err(|reason| fail(format!("could not query the upstream: {reason}")))
+    };
+    let db = config.direct_db();
+    if let Some(default_db) = config.default_db.filter(|default_db| *default_db != db) {
+        print_error(format_args!(
+            "note: using database {db} of the upstream's URL; clients that send no SELECT are in database {default_db}"
+        ));
+    }
+    let masters = connect(db)?;
     let locks = DirectLocks { masters: &masters, rules: &config.lock_keys };
     let list = |filter, format| LockPrinter::new(format, false).print_all(|visit| locks.for_each_shown(filter, visit));
     match command {
@@ -74,7 +83,8 @@ fn run_on_upstream(config: &Config, command: &LocksCommand) -> CliResult {
         LocksCommand::Force { keys, filter, yes } if keys.is_empty() => {
             bulk_force::force_matching(&mut DirectHolds::new(locks)?, filter, *yes)
         }
-        LocksCommand::Force { keys, .. } => locks.force(keys),
+        LocksCommand::Force { keys, .. } if db == config.upstream.db() => locks.force(keys, &masters),
+        LocksCommand::Force { keys, .. } => locks.force(keys, &connect(config.upstream.db())?),
         _ => unreachable!("the other subcommands need a node"),
     }
 }

@@ -180,8 +180,7 @@ impl<'a> NodeLocks<'a> {
 
     /// The node as the only master, because it routes each script to the right one.
     pub(super) fn as_single_master(&self) -> CliResult<MasterConnections> {
-        let connection = DirectConnection::connect(self.server, REPLY_TIMEOUT)
-            .map_err(|error| fail(self.server.diagnose_error(&error)))?;
+        let connection = DirectConnection::new(NodeLocks::connect(self.server)?.client, self.server.endpoint.db());
         Ok(MasterConnections { connections: vec![connection], quorum_size: 1, cluster_slots: None })
     }
 }

@@ -9,9 +9,10 @@ use lockgate_testkit::{Lockgate, Reply, eventually};
 fn start() -> Deployment {
     let mut deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::OneServer), 0, "");
     for node in 0..4 {
-        let url = format!("{}/{}", deployment.upstream.url_for(node % 2), 1 + node / 2);
+        let db = 1 + node / 2;
+        let url = format!("{}/{db}", deployment.upstream.url_for(node % 2));
         // The nodes of the two databases alternate in the order of their IDs.
-        let config = format!("{LONG_GRACE}nodes.id = 'n{}-{node}'", node % 2);
+        let config = format!("{LONG_GRACE}default_db = {db}\nnodes.id = 'n{}-{node}'", node % 2);
         deployment.nodes.push(Lockgate::serve(&["--upstream", &url], Some(&config)));
     }
     deployment.await_discovery();

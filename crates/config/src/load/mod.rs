@@ -40,11 +40,22 @@ pub fn load(sources: &ConfigSources) -> Result<LoadedConfig, Vec<ConfigProblem>>
     if problems.is_empty() { Ok(loaded) } else { Err(problems) }
 }
 
+/// Like [`load`], for a subcommand. It starts no client in any database, so it does not need `default_db`.
+pub fn load_for_subcommand(sources: &ConfigSources) -> Result<LoadedConfig, Vec<ConfigProblem>> {
+    let (loaded, problems) = load_with_check(sources, |_, _| {});
+    if problems.is_empty() { Ok(loaded) } else { Err(problems) }
+}
+
 /// Like [`load`], but also returns the configuration if it has errors. Invalid settings keep their defaults.
 pub fn load_despite_errors(sources: &ConfigSources) -> (LoadedConfig, Vec<ConfigProblem>) {
+    load_with_check(sources, validate::check_default_db)
+}
+
+fn load_with_check(sources: &ConfigSources, check: fn(&Config, &mut Diagnostics)) -> (LoadedConfig, Vec<ConfigProblem>) {
     let file = sources.flags.config.clone().or_else(|| sources.env_var(CONFIG_FILE_ENV_VAR).map(PathBuf::from));
     let (mut config, mut diagnostics) = reader::read_all_sources(file.as_deref(), sources);
     validate::validate(&mut config, &mut diagnostics);
+    check(&config, &mut diagnostics);
     warnings::add_warnings(&config, &mut diagnostics);
     let Diagnostics { origins, problems, warnings, .. } = diagnostics;
     (LoadedConfig { config, file, origins, warnings }, problems)

@@ -40,9 +40,14 @@ pub(super) fn read_all_sources(file: Option<&Path>, sources: &ConfigSources) -> 
     reader.read_environment(sources);
     reader.read_disable_locking_var(sources);
     let flags = &sources.flags;
-    for (flag, value) in [("--listen", &flags.listen), ("--admin", &flags.admin), ("--upstream", &flags.upstream)] {
+    for (flag, key, value) in [
+        ("--listen", "listen", &flags.listen),
+        ("--admin", "admin", &flags.admin),
+        ("--upstream", "upstream", &flags.upstream),
+        ("--default-db", "default_db", &flags.default_db),
+    ] {
         if let Some(value) = value {
-            reader.apply_text_value(flag.trim_start_matches('-'), SettingOrigin::Flag(flag), value);
+            reader.apply_text_value(key, SettingOrigin::Flag(flag), value);
         }
     }
     let has_empty_file_name = file.is_none() && sources.environment.contains_key(CONFIG_FILE_ENV_VAR);

@@ -15,6 +15,7 @@ pub struct CliFlags {
     pub listen: Option<String>,
     pub admin: Option<String>,
     pub upstream: Option<String>,
+    pub default_db: Option<String>,
     /// The patterns of `--fair`.
     pub fair: Vec<String>,
 }

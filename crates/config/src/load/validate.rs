@@ -140,6 +140,19 @@ fn check_upstream(config: &Config, diagnostics: &mut Diagnostics) {
     }
 }
 
+/// Client libraries send no `SELECT` for database 0, so only the operator can say that such clients belong in the URL's database.
+pub(super) fn check_default_db(config: &Config, diagnostics: &mut Diagnostics) {
+    let db = config.upstream.db();
+    let is_invalid = diagnostics.problems.iter().any(|problem| problem.key.as_deref() == Some("default_db"));
+    if db != 0 && config.default_db.is_none() && !is_invalid {
+        let message = format!(
+            "names database {db}, but clients that send no SELECT expect database 0; set default_db = {db} to keep starting \
+             them in database {db}, or set it to 0"
+        );
+        diagnostics.add_error("upstream", message);
+    }
+}
+
 /// Rejects incomplete TLS settings, which would give a false sense of security.
 fn check_tls(config: &Config, diagnostics: &mut Diagnostics) {
     let Config { listen_tls, tls, upstream_tls, upstream, limits, .. } = config;

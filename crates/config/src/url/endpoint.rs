@@ -26,15 +26,20 @@ pub struct Endpoint {
     pub password: Option<Password>,
     /// The password had `%XX` escapes in the URL. This is mentioned in the error if the server rejects it.
     pub password_had_escapes: bool,
-    /// The database that new connections select.
-    pub db: u32,
+    /// The database that the URL names. A Lockgate node may start its clients in another than 0, so naming 0 differs from naming none.
+    pub named_db: Option<u32>,
     pub is_tls: bool,
 }
 
 impl Endpoint {
-    /// The server at `address`, with no credentials and database 0.
+    /// The server at `address`, with no credentials and no database.
     pub fn from_address(address: Address) -> Self {
-        Endpoint { address, user: None, password: None, password_had_escapes: false, db: 0, is_tls: false }
+        Endpoint { address, user: None, password: None, password_had_escapes: false, named_db: None, is_tls: false }
+    }
+
+    /// The database that the URL means on a Redis server.
+    pub fn db(&self) -> u32 {
+        self.named_db.unwrap_or(0)
     }
 
     pub fn current_password(&self) -> Option<String> {
@@ -64,7 +69,7 @@ impl Endpoint {
     pub(super) fn format_url(&self, scheme_suffix: &str, addresses: &[&Address], path: &str) -> String {
         let scheme = if self.is_tls { "rediss" } else { "redis" };
         let hosts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        let db = if self.db == 0 { String::new() } else { format!("/{}", self.db) };
+        let db = self.named_db.map(|db| format!("/{db}")).unwrap_or_default();
         format!("{scheme}{scheme_suffix}://{}{}{path}{db}", self.masked_credentials(), hosts.join(","))
     }
 
@@ -80,14 +85,14 @@ impl Endpoint {
 impl fmt::Display for Endpoint {
     /// Formats the URL with the password masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Endpoint { address, db, .. } = self;
+        let address = &self.address;
         let credentials = self.masked_credentials();
-        match address {
-            Address::Tcp { .. } => f.write_str(&self.format_url("", &[address], "")),
-            Address::Unresolved(_) if *db == 0 => write!(f, "redis://{credentials}{address}"),
-            Address::Unresolved(_) => write!(f, "redis://{credentials}{address}/{db}"),
-            Address::Unix(path) if *db == 0 => write!(f, "unix://{credentials}{}", path.display()),
-            Address::Unix(path) => write!(f, "unix://{credentials}{}?db={db}", path.display()),
+        match (address, self.named_db) {
+            (Address::Tcp { .. }, _) => f.write_str(&self.format_url("", &[address], "")),
+            (Address::Unresolved(_), None) => write!(f, "redis://{credentials}{address}"),
+            (Address::Unresolved(_), Some(db)) => write!(f, "redis://{credentials}{address}/{db}"),
+            (Address::Unix(path), None) => write!(f, "unix://{credentials}{}", path.display()),
+            (Address::Unix(path), Some(db)) => write!(f, "unix://{credentials}{}?db={db}", path.display()),
         }
     }
 }

@@ -46,19 +46,20 @@ mod tests {
     fn a_tcp_url_gives_host_port_credentials_and_database() {
         let plain = standalone("redis://10.0.0.5");
         assert_eq!(plain.address, Address::Tcp { host: "10.0.0.5".into(), port: 6379 });
-        assert_eq!((plain.current_password(), plain.user, plain.db), (None, None, 0));
+        assert_eq!((plain.current_password(), plain.user, plain.named_db), (None, None, None));
 
         let full = standalone("redis://app:p%40ss%3a%2f%25@db.example:7000/3");
         assert_eq!(full.address, Address::Tcp { host: "db.example".into(), port: 7000 });
         assert_eq!(full.user.as_deref(), Some("app"));
         assert_eq!(full.current_password().as_deref(), Some("p@ss:/%"));
-        assert_eq!(full.db, 3);
+        assert_eq!(full.named_db, Some(3));
 
         let ipv6 = standalone("redis://:secret@[::1]:6380/");
         assert_eq!(ipv6.address, Address::Tcp { host: "::1".into(), port: 6380 });
         assert_eq!((ipv6.current_password().as_deref(), ipv6.user), (Some("secret"), None));
         assert_eq!(standalone("redis://a:b@c@host").current_password().as_deref(), Some("b@c"));
-        assert_eq!(standalone("redis://host?db=4").db, 4);
+        assert_eq!(standalone("redis://host?db=4").named_db, Some(4));
+        assert_eq!(standalone("redis://host/0").named_db, Some(0));
         assert_eq!(standalone("valkey://host:1").address, Address::Tcp { host: "host".into(), port: 1 });
     }
 
@@ -70,7 +71,7 @@ mod tests {
         let shown: Vec<String> = plain.addresses.iter().map(ToString::to_string).collect();
         assert_eq!(shown, ["s1:26379", "s2:1", "[::1]:26379"]);
         assert_eq!(
-            (plain.name.as_str(), plain.master_template.db, plain.master_template.current_password()),
+            (plain.name.as_str(), plain.master_template.db(), plain.master_template.current_password()),
             ("my/master", 0, None)
         );
         let url = "redis-sentinel://app:s3cret@s1/main/4?sentinel_user=w&sentinel_password=s3cret";
@@ -165,7 +166,7 @@ mod tests {
         assert_eq!(plain.address, Address::Unix("/run/re@dis.sock".into()));
         let full = standalone("unix://u:p@/run/a%20b.sock?db=2");
         assert_eq!(full.address, Address::Unix("/run/a b.sock".into()));
-        assert_eq!((full.user.as_deref(), full.current_password().as_deref(), full.db), (Some("u"), Some("p"), 2));
+        assert_eq!((full.user.as_deref(), full.current_password().as_deref(), full.db()), (Some("u"), Some("p"), 2));
     }
 
     #[test]

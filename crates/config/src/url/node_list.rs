@@ -17,12 +17,13 @@ pub enum NodeListError {
     DifferentDatabases,
 }
 
-/// Parses the values of `--connect`. The hosts of one URL share its credentials, database and TLS setting.
+/// Parses the values of `--connect`. The hosts of one URL share its credentials, database and TLS setting. If one URL names database
+/// 0, so do those that name none.
 pub fn parse_node_list(values: &[&str]) -> Result<Vec<Endpoint>, NodeListError> {
     let mut nodes: Vec<Endpoint> = Vec::new();
     for url in values.iter().flat_map(|value| split_urls(value)) {
         for node in parse_nodes(url)? {
-            if nodes.first().is_some_and(|first| first.db != node.db) {
+            if nodes.first().is_some_and(|first| first.db() != node.db()) {
                 return Err(NodeListError::DifferentDatabases);
             }
             if !nodes.contains(&node) {
@@ -30,7 +31,8 @@ pub fn parse_node_list(values: &[&str]) -> Result<Vec<Endpoint>, NodeListError> 
             }
         }
     }
-    Ok(nodes)
+    let named_db = nodes.iter().find_map(|node| node.named_db);
+    Ok(nodes.into_iter().map(|node| Endpoint { named_db, ..node }).collect())
 }
 
 /// Splits only at commas that a scheme follows, because passwords, host lists and connection strings contain commas too.
@@ -69,7 +71,8 @@ mod tests {
 
     #[test]
     fn nodes_are_separated_by_commas_or_repeated() {
-        let lists: [(&[&str], &str); 7] = [
+        let lists: [(&[&str], &str); 8] = [
+            (&["a:1", "b:2/0"], "redis://a:1/0 redis://b:2/0"),
             (&["a:1,b:2"], "redis://a:1 redis://b:2"),
             (&["redis://a:1", "b:2", "a:1"], "redis://a:1 redis://b:2"),
             (&["\"redis://a:1, rediss://b:2,unix:///c\""], "redis://a:1 rediss://b:2 unix:///c"),

@@ -224,7 +224,7 @@ impl<'a> UrlParts<'a> {
             user: user.filter(|user| !user.is_empty()),
             password_had_escapes: password.as_ref().is_some_and(|password| password.was_percent_decoded),
             password: password.map(|password| super::Password::Fixed(password.text)),
-            db: self.options.db.or(path_db).unwrap_or(0),
+            named_db: self.options.db.or(path_db),
             is_tls: is_tls.unwrap_or(false),
         })
     }

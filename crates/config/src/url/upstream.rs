@@ -99,6 +99,11 @@ impl Upstream {
         }
     }
 
+    /// The database in the URL, which has Lockgate's own keys.
+    pub fn db(&self) -> u32 {
+        self.endpoint().map_or(0, Endpoint::db)
+    }
+
     /// The password for the servers that hold the data.
     pub fn password(&self) -> Option<&super::Password> {
         self.endpoint()?.password.as_ref()

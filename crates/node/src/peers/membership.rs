@@ -93,7 +93,7 @@ impl Membership {
 
     /// The IDs of the live peers, and their addresses for clients with or without TLS.
     pub fn peer_addresses(&self, is_tls: bool) -> Vec<(String, String)> {
-        let peers = self.peers_of_database().into_iter();
+        let peers = self.peers().into_iter().filter(|(_, peer)| self.local_node.can_send_clients_to(peer));
         let addresses = peers.map(|(id, peer)| (id, if is_tls { peer.tls_address } else { peer.address }));
         addresses
             .filter(|(_, address)| !address.is_empty())

@@ -41,16 +41,23 @@ pub struct LocalNode {
     pub host_id: Arc<str>,
     /// The database in the upstream's URL.
     pub url_db: Db,
+    /// The database of clients that send no `SELECT`.
+    pub initial_db: Db,
     pub heartbeat_interval_ms: u64,
     /// A peer that is silent for this long is declared dead.
     pub peer_timeout_ms: u64,
 }
 
 impl LocalNode {
-    /// Whether `peer` has the same database in its URL. Node messages reach all databases of a server, but only such peers can serve each
-    /// other's clients.
+    /// Whether `peer` has the same database in its URL. Node messages reach all databases of a server, but only such peers are of one
+    /// deployment.
     pub fn shares_database_with(&self, peer: &Peer) -> bool {
         peer.url_db.is_none_or(|db| db == self.url_db)
+    }
+
+    /// Whether a client that is sent to `peer` finds the same locks there, also if it sends no `SELECT`.
+    pub fn can_send_clients_to(&self, peer: &Peer) -> bool {
+        self.shares_database_with(peer) && peer.initial_db.or(peer.url_db).is_none_or(|db| db == self.initial_db)
     }
 }
 
@@ -111,6 +118,8 @@ pub struct Peer {
     pub host_id: Arc<str>,
     /// The database in its upstream's URL.
     pub url_db: Option<Db>,
+    /// The database of its clients that send no `SELECT`.
+    pub initial_db: Option<Db>,
     pub discovery: DiscoveryState,
     pub status: NodeStatus,
     /// When this node first saw the peer claim leadership.
@@ -187,6 +196,7 @@ impl Announcement<'_> {
             "asked_replicas", flag(discovery.clients.has_replica_readers), "asked_go", flag(discovery.clients.has_go_redis_cluster),
             "unawaited", &(!awaited_keys.0).to_string(), "detected", &stored_detections.to_string(),
             "db", &me.url_db.to_string(), "common", flag(has_common_roster), "digest", &self.digest().to_string(),
+            "initial_db", &me.initial_db.to_string(),
         ];
         let fields = fields.into_iter().map(str::as_bytes).chain(further_fields.iter().map(Vec::as_slice));
         encode_resp_array(&fields.collect::<Vec<_>>())
@@ -265,6 +275,7 @@ impl<'a> NodeMessage<'a> {
             tls_address: self.text_field("tls"),
             host_id: self.text_field("host"),
             url_db: self.fields.get(&b"db"[..]).and_then(|text| parse_number(text)),
+            initial_db: self.fields.get(&b"initial_db"[..]).and_then(|text| parse_number(text)),
             discovery: DiscoveryState {
                 term: self.number_field("term"),
                 serving_since_ms: self.number_field("since"),

@@ -115,7 +115,8 @@ impl PeerRoster {
             is_on_this_host: Some(true),
             state: self.discovery,
         };
-        let peers = self.peers_of_database().map(|(id, peer)| DirectoryEntry {
+        let peers = self.peers.iter().filter(|(_, peer)| self.local_node.can_send_clients_to(peer));
+        let peers = peers.map(|(id, peer)| DirectoryEntry {
             id: id.clone(),
             is_local: false,
             address: peer.address.clone(),
@@ -130,11 +131,6 @@ impl PeerRoster {
 
     pub fn peers(&self) -> &FastMap<Arc<str>, Peer> {
         &self.peers
-    }
-
-    /// The peers that [share this node's database](LocalNode::shares_database_with).
-    pub fn peers_of_database(&self) -> impl Iterator<Item = (&Arc<str>, &Peer)> {
-        self.peers.iter().filter(|(_, peer)| self.local_node.shares_database_with(peer))
     }
 
     /// The peers with which this node shares its rosters.

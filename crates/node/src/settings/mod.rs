@@ -112,6 +112,8 @@ pub struct LockSettings {
     pub user_limits: UserLimits,
     /// The database in the upstream's URL.
     pub url_db: Db,
+    /// The database of clients that send no `SELECT`.
+    pub initial_db: Db,
     /// The interval between heartbeats to the peers and the upstream.
     pub heartbeat_ms: u64,
     /// A peer that is silent for this long is declared dead.
@@ -171,6 +173,7 @@ impl Default for LockSettings {
             lock_keys: ReloadableRules::default(),
             user_limits: UserLimits::default(),
             url_db: 0,
+            initial_db: 0,
             heartbeat_ms: 1000,
             node_timeout_ms: 3000,
             advertised_address: String::new(),

@@ -112,8 +112,8 @@ fn register_client(
         tracing::debug!(%error, "a client disconnected immediately");
         return None;
     }
-    let profile =
-        ClientProfile { user: b"default".to_vec(), db: worker.router.default_db(), ..ClientProfile::default() };
+    let db = worker.shared.startup_config.initial_db();
+    let profile = ClientProfile { user: b"default".to_vec(), db, ..ClientProfile::default() };
     let address = origin.peer_ip;
     match worker.registry().register(origin, profile) {
         Ok(registration) => Some((socket, registration)),

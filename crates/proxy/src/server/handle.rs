@@ -26,9 +26,9 @@ impl ProxyHandle {
         &self.0.lock_service
     }
 
-    /// The database in the upstream's URL, which new clients start in.
+    /// The database that new clients start in.
     pub fn default_db(&self) -> Db {
-        self.0.topology.endpoint().db
+        self.0.startup_config.initial_db()
     }
 
     /// Assigns a client ID to an admin connection, so that the audit log can look up its address.

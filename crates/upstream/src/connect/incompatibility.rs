@@ -123,7 +123,7 @@ async fn find_incompatibility(
     connector: &Connector,
 ) -> Result<Option<Incompatibility>, ConnectError> {
     let identity = if service_credentials(endpoint).is_some() { Identity::Service } else { Identity::Anonymous };
-    let key = LinkKey { identity, db: endpoint.db, resp: Resp::V2 };
+    let key = LinkKey { identity, db: endpoint.db(), resp: Resp::V2 };
     let limits = ConnectOptions::with_timeout(Duration::MAX);
     let mut connected = open_connection(endpoint, &key, HandshakeMode::Full, connector, limits, Duration::ZERO).await?;
     if connected.is_cluster_node {

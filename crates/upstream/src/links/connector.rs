@@ -208,9 +208,9 @@ impl ServerConnector {
         key
     }
 
-    /// The link key for Lockgate's own commands in the default database.
+    /// The link key for Lockgate's own commands in the database of the upstream's URL.
     pub fn service_link_key(&self) -> LinkKey {
-        self.normalize_link_key(LinkKey::for_service_user(self.endpoint.db))
+        self.normalize_link_key(LinkKey::for_service_user(self.endpoint.db()))
     }
 }
 

@@ -34,7 +34,7 @@ impl LostLinkKiller {
             return Ok(());
         }
         let Some(service) = service else { return self.send_kills_on(connected).await };
-        let key = LinkKey::for_service_user(service.endpoint.db);
+        let key = LinkKey::for_service_user(service.endpoint.db());
         match service.connect(HandshakeMode::Full, &key, service.silence_timeout()).await {
             Ok(mut link) => self.send_kills_on(if link.needs_auth { connected } else { &mut link }).await,
             Err(ConnectError::Refused(line)) if is_busy_error(&line) => Ok(()),

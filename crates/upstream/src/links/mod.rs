@@ -274,9 +274,9 @@ impl ServerLinks {
         &self.connector.endpoint
     }
 
-    /// The database that a new client connection starts in.
+    /// The database in the upstream's URL, which has Lockgate's own keys. Clients may start in another.
     pub fn default_db(&self) -> Db {
-        self.connector.endpoint.db
+        self.connector.endpoint.db()
     }
 
     /// Whether the commands of one link can go to different masters.

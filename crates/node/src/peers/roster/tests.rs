@@ -15,6 +15,7 @@ fn node_with_key(signing_key: SigningKey, id: &str, run_id: u64) -> Membership {
             tls_address: "".into(),
             host_id: "".into(),
             url_db: 0,
+            initial_db: 0,
             heartbeat_interval_ms: 1000,
             peer_timeout_ms: 3000,
         },

@@ -5,7 +5,7 @@ use super::parse::{HelloCommand, auth_credentials, parse_db_number, replace_hell
 use super::{SessionAuth, UNAUTHENTICATED_LINK_KEY, initial_link_key};
 use crate::session::backend::SessionChange;
 use crate::session::commands::queue_local_command;
-use crate::session::{Connection, SerialError, SerialResult};
+use crate::session::{Connection, SerialError, SerialResult, start_relay_session};
 use crate::wire::{build_frame, encoded, is_error};
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;
@@ -131,10 +131,14 @@ pub async fn run_reset(conn: &mut Connection, args: &[&[u8]]) -> SerialResult {
     }
     // `RESET` ends `CLIENT REPLY OFF`, but an earlier `CLIENT REPLY SKIP` still suppresses the reply to `RESET`.
     let is_skipped = conn.dedicated().is_some_and(|dedicated| dedicated.modes().skips_next_reply());
+    let is_relay = conn.dedicated().is_some_and(|dedicated| dedicated.is_relay);
     conn.use_shared_links();
     conn.auth.reset();
     conn.set_link_key(key);
     conn.auth.acquire_connection_permit(is_skipped)?;
+    if is_relay {
+        Box::pin(start_relay_session(conn)).await?;
+    }
     match is_skipped {
         true => conn.client.output.answer_silently(),
         false => conn.send_reply(b"+RESET\r\n"),

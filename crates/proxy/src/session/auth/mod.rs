@@ -384,7 +384,7 @@ fn initial_link_key(worker: &Worker, user: Option<&str>) -> LinkKey {
         None if shared.startup_config.trust_clients => Identity::Service,
         None => Identity::Unauthenticated,
     };
-    LinkKey { identity, db: worker.router.default_db(), resp: Resp::V2 }
+    LinkKey { identity, db: shared.startup_config.initial_db(), resp: Resp::V2 }
 }
 
 pub fn upstream_user(identity: &Identity) -> &[u8] {
