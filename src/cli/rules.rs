@@ -26,6 +26,12 @@ pub(super) fn is_lock_by_name(rules: &[RuleConfig], key: &[u8]) -> bool {
     matching_rules(rules, key).any(|rule| !rule.detects())
 }
 
+/// Whether only a default rule declares `key`. A string without an expiry may then be data.
+pub(super) fn is_lock_by_default(rules: &[RuleConfig], key: &[u8]) -> bool {
+    let declares = |rule: &&RuleConfig| !rule.detects() && glob::matches(rule.pattern.as_bytes(), key);
+    rules.iter().find(declares).is_some_and(RuleConfig::is_default)
+}
+
 /// The owner that is shown for a lock that has `value` and no fence.
 pub(super) fn shown_owner(rules: &[RuleConfig], key: &[u8], value: &[u8]) -> Vec<u8> {
     let pointer =

@@ -1,6 +1,6 @@
 //! The default rules apply after the user's own, unless one of those says that the keys are data.
 
-use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually};
+use lockgate_testkit::{Admin, Lockgate, RedisServer, Reply, eventually};
 
 /// Which of `keys` are still there after they were set through a node with `rules`, and Redis has restarted empty.
 fn restored<const N: usize>(rules: &str, keys: [&str; N]) -> [bool; N] {
@@ -44,8 +44,10 @@ fn a_listed_lock_is_restored_or_counted_whichever_command_has_written_it() {
     });
     // This node's first write to a lock is a plain one.
     let other_server = RedisServer::start();
-    let other = Lockgate::for_server_with(&other_server, "");
-    ["SET session:1 ann", "MSET session:2 ann lock:1 ann"].iter().for_each(|line| drop(other.wire().run(line)));
+    let other = Lockgate::for_server_with(&other_server, "lock_keys = [{ match = 'job:*' }]");
+    ["SET session:1 ann", "MSET session:2 ann job:1 ann", "SET door:7:lock pin"]
+        .iter()
+        .for_each(|line| drop(other.wire().run(line)));
     assert_eq!(unprotected(&other), 1);
     server.restart_empty();
     eventually("it is restored", || (server.wire().run("GET job:awaited") == Reply::bulk("ann")).then_some(()));
@@ -57,4 +59,32 @@ fn keys_that_a_rule_calls_data_are_left_alone() {
     assert_eq!(restored(rules, ["account:7:lock", "job:7:lock"]), [false, true]);
     assert_eq!(restored("", ["lock:plain", "cache:plain"]), [true, false]);
     assert_eq!(restored("lock_keys = []", ["lock:1"]), [false]);
+}
+
+#[test]
+fn a_lock_without_an_expiry_is_listed_whichever_command_has_taken_it() {
+    let server = RedisServer::start();
+    let node = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], None);
+    let mut wire = node.wire();
+    for line in [
+        "SET door:7:lock pin-4711",
+        "MSETNX door:7:lock pin-4711",
+        "EVAL redis.call('set',KEYS[1],ARGV[1]) 1 door:7:lock pin-4712",
+        "MULTI",
+        "SETNX lock:in-multi ann",
+        "EXEC",
+        "MSETNX lock:of-several ann",
+        "EVAL redis.call('setnx',KEYS[1],ARGV[1]) 1 lock:by-script ann",
+        "SET lock:persisted 0123456789abcdef0123 NX EX 600",
+        "PERSIST lock:persisted",
+    ] {
+        assert!(!wire.run(line).is_error(""), "{line}");
+    }
+    for path in ["/api/locks", "/api/locks?scan=false"] {
+        let page = Admin::of(&node).get(path);
+        let mut keys =
+            Vec::from_iter(page["locks"].as_array().unwrap().iter().map(|lock| lock["key"].as_str().unwrap()));
+        keys.sort_unstable();
+        assert_eq!(keys, ["lock:by-script", "lock:in-multi", "lock:of-several", "lock:persisted"], "{path}");
+    }
 }

@@ -37,14 +37,19 @@ fn list_shows_only_locks() {
     let fixture = Fixture::new();
     let mut ann = fixture.client();
     let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000 PRIORITY high META batch");
-    ann.run("SET job:lock w NX");
+    ann.run("SET job:lock w NX EX 600");
+    ann.run("SET door:7:lock pin-4711");
     ann.run("SET session:1 data EX 100");
-    let list = stdout_of(&locks(&fixture, &["list"], b""));
+    let output = locks(&fixture, &["list"], b"");
+    assert!(text(&output.stderr).contains("skipped the strings without an expiry"), "{output:?}");
+    let list = stdout_of(&output);
     let Reply::Int(fence) = fence else { panic!("{fence:?}") };
     let lines: Vec<&str> = list.lines().collect();
     assert!(lines[0].starts_with("KEY"), "{list}");
     assert_eq!(lines.len(), 3, "no rule makes a lock of session:1: {list}");
-    assert!(lines[1].starts_with("job:lock  w ") && lines[1].contains("never"), "{list}");
+    assert!(lines[1].starts_with("job:lock  w "), "{list}");
+    let declared = stdout_of(&locks(&fixture, &["list", "--fair", "door:*", "--match", "door:*"], b""));
+    assert!(declared.contains("door:7:lock") && declared.contains("never"), "{declared}");
     for arg in ["orders:1", "ann", &fence.to_string(), "high", "batch"] {
         assert!(lines[2].contains(arg), "{arg} in {list}");
     }

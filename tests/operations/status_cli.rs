@@ -44,7 +44,7 @@ fn top_scans_only_when_asked_and_names_a_lost_node() {
     let mut nodes = MultiNodeFixture::start(2);
     nodes.client(1).acquires("known", "ann");
     let mut direct = nodes.server.wire();
-    direct.run("SET lock:around somebody");
+    direct.run("SET lock:around somebody EX 600");
     let shown = |text: &str| ["known", "lock:around"].map(|key| text.lines().any(|line| line.starts_with(key)));
     let mut monitor = nodes.server.wire();
     monitor.run("MONITOR");

@@ -49,6 +49,8 @@ pub(super) const TABLE_VALUED_SETTINGS: [&str; 3] = ["lock_keys", "lock_scripts"
 /// The limit of a quorum and of `failover.strict` if `max_ttl` is not set. Their restart guards have to outlast every lease.
 pub const GUARDED_MAX_TTL: Duration = secs(2 * 3600);
 
+const DEFAULT_RULE_PATTERNS: [&str; 4] = ["lock:*", "locks:*", "redlock:*", "*:lock"];
+
 const DAY: Duration = secs(86_400);
 
 const fn secs(seconds: u64) -> Duration {
@@ -121,7 +123,7 @@ settings! {
         /// Forward `LOCK.*` to the upstream like any other command. Set only by `DISABLE_ENHANCED_LOCKING`, and fixed until a restart.
         forwards_lock_commands: bool = false;
         /// Rules that select which keys are locks for plain `SET NX`. The first matching rule applies.
-        lock_keys: Vec<RuleConfig> = ["lock:*", "locks:*", "redlock:*", "*:lock"].map(RuleConfig::for_pattern).into();
+        lock_keys: Vec<RuleConfig> = DEFAULT_RULE_PATTERNS.map(RuleConfig::for_pattern).into();
         /// Additional client scripts that are treated as `SET NX`.
         lock_scripts: Vec<ScriptConfig> = Vec::new();
         links: LinksConfig = LinksConfig::default();
@@ -497,6 +499,11 @@ impl RuleConfig {
     /// A rule which says that the keys that match `pattern` are data.
     pub fn for_data(pattern: &str) -> Self {
         RuleConfig { data: true, ..RuleConfig::for_pattern(pattern) }
+    }
+
+    /// Whether this is one of the default rules. A file can repeat them, as the output of `config dump` does.
+    pub fn is_default(&self) -> bool {
+        DEFAULT_RULE_PATTERNS.contains(&self.pattern.as_str()) && *self == RuleConfig::for_pattern(&self.pattern)
     }
 
     /// Whether the rule's keys are data until they are detected as locks. Any other rule without `data` declares its keys to be locks.

@@ -313,7 +313,8 @@ fn check_locks_without_ttl(facts: &ServerFacts) -> Option<CheckFinding> {
             .then(|| finding(Note, "expiry", "no lock without an expiry (partial scan)", ""));
     }
     let message = format!("{count} without expiry{partial_note}: {}", names.join(", "));
-    let advice = "a crashed holder keeps such a lock forever: set default_ttl in its rule, and release it with 'lockgate locks force'";
+    let advice = "a crashed holder keeps such a lock forever: set default_ttl in its rule, and release it with 'lockgate locks force'; \
+                  if the key is data, give it a rule with data = true";
     Some(finding(Warning, "expiry", &message, advice))
 }
 

@@ -1,6 +1,7 @@
 //! Lists and force-releases locks directly on the upstream. Needs no running Lockgate.
 
 use std::collections::{HashMap, HashSet};
+use std::slice;
 
 use super::bulk_force::HoldSource;
 use super::listing::{ListedLock, LockVisitor, report_io_error, table_cell};
@@ -8,7 +9,7 @@ use super::record::{LockKind, LockRecord};
 use crate::cli::args::LockFilter;
 use crate::cli::direct::{DirectConnection, ScannedStringKey, StringPage};
 use crate::cli::output::{CliResult, fail, print};
-use crate::cli::rules::{find_rule, has_long_locks, is_lock_by_name, shown_owner};
+use crate::cli::rules::{find_rule, has_long_locks, is_lock_by_default, is_lock_by_name, shown_owner};
 use crate::cli::upstream::{MasterConnections, block_on};
 use lockgate_config::RuleConfig;
 use lockgate_core::detect::KeyScope;
@@ -20,7 +21,7 @@ use lockgate_core::value::owner_of;
 use lockgate_resp::commands::glob;
 use lockgate_store::companion::DETECTED_KEY;
 use lockgate_store::detected::{Detected, read_detected};
-use lockgate_store::{HeldLock, HoldSelection, HolderOutcome, ScriptContext, Store};
+use lockgate_store::{HeldLock, HoldSelection, HolderOutcome, KeyLayout, ScriptContext, Store};
 use lockgate_telemetry::log::print_error;
 use lockgate_upstream::call::caller::CustomLink;
 
@@ -111,8 +112,31 @@ impl DirectLocks<'_> {
         })
     }
 
-    /// Calls `visit` with each lock that matches `filter`. A string key counts as a lock if its value has Lockgate's format or its name
-    /// matches a rule.
+    /// Whether only a node could tell `record` from data: it has no expiry, no fence and no waiter, and only a default rule declares it.
+    /// `known_layout` saves probing the upstream again.
+    fn may_be_data(&self, record: &LockRecord, known_layout: &mut Option<KeyLayout>) -> anyhow::Result<bool> {
+        if record.kind != LockKind::SetNx || record.ttl_ms.is_some() || !is_lock_by_default(self.rules, &record.key) {
+            return Ok(false);
+        }
+        let layout = match *known_layout {
+            Some(layout) => layout,
+            None => *known_layout.insert(self.masters.lock_store(self.masters.cluster_slots.is_some())?.key_layout()),
+        };
+        let masters = match self.masters.cluster_slots {
+            Some(_) => slice::from_ref(self.masters.master_for_key(&record.key)),
+            None => &self.masters.connections,
+        };
+        for master in masters {
+            let queue = layout.queue_key(&LockKey::new(master.db, &record.key));
+            if master.query(&[&b"EXISTS"[..], &queue])? == b":1\r\n" {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Calls `visit` with each lock that matches `filter`. A string key counts as a lock if its value has Lockgate's format, or if its name
+    /// matches a rule and it [cannot be data](Self::may_be_data).
     pub(super) fn for_each(&self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
         let DirectLocks { masters, rules } = self;
         let is_selected = |record: &LockRecord| {
@@ -125,6 +149,8 @@ impl DirectLocks<'_> {
         // Tracks which masters have each lock and which keys were visited, because `SCAN` may return a key twice, even with different holders.
         let (mut masters_by_hold, mut visited) = (HashMap::<_, HashSet<usize>>::new(), HashSet::new());
         let mut denied = DeniedKeys::default();
+        let mut possible_data_count = 0;
+        let mut known_layout = None;
         for (master, connection) in masters.connections.iter().enumerate() {
             if let Err(error) = connection.keep_idle_times() {
                 return report_io_error(&error);
@@ -150,16 +176,24 @@ impl DirectLocks<'_> {
                     let hold = (record.key.clone(), record.owner.clone(), record.kind.clone());
                     let holding = masters_by_hold.entry(hold).or_default();
                     holding.insert(master);
-                    if holding.len() == masters.quorum_size
-                        && visited
-                            .insert((record.key.clone(), (!record.mode().is_exclusive()).then(|| record.owner.clone())))
-                        && let Err(error) = visit(record.into())
-                    {
+                    let shared_owner = (!record.mode().is_exclusive()).then(|| record.owner.clone());
+                    if holding.len() != masters.quorum_size || !visited.insert((record.key.clone(), shared_owner)) {
+                        continue;
+                    }
+                    if self.may_be_data(&record, &mut known_layout).map_err(fail)? {
+                        possible_data_count += 1;
+                    } else if let Err(error) = visit(record.into()) {
                         return report_io_error(&error);
                     }
                 }
                 next = next_cursor;
             }
+        }
+        if possible_data_count > 0 {
+            print_error(format_args!(
+                "skipped the strings without an expiry that only a default rule matches ({possible_data_count}); they may be \
+                 data, and with --connect a node lists those that were taken like a lock"
+            ));
         }
         denied.report()
     }

@@ -1,21 +1,26 @@
 //! `LOCK.INFO`, `LOCK.LIST`, `LOCK.OBSERVE` and `LOCK.HISTORY`, and the clients that they name.
 
+use std::process::Command;
 use std::time::Instant;
 
-use lockgate_testkit::{Reply, eventually};
+use lockgate_testkit::{Reply, eventually, tools};
 
 use super::queue::SMALL_LIMITS;
 use super::set_nx::{QUEUEING_RULES, RELEASE_SCRIPT};
 use crate::client::{Client, PEER_TIMEOUT};
 use crate::exclusions::{ATOMIC_HAND_OVER, DATABASES, END_OF_LIBRARY_LOCKS, REFUSAL_OF_DATA};
 use crate::fixture::Fixture;
-use crate::upstream::MANAGED_SERVICES;
+use crate::upstream::{MANAGED_SERVICES, UpstreamKind};
+
+const OWN_RULE: &str = "lock_keys = [{ match = 'lock:*' }, { match = 'locks:*' }, { match = 'redlock:*' }, { match = '*:lock' }, \
+                        { match = 'own:*' }]";
 
 cases! {
     info_is_a_flat_array_in_resp2_and_a_map_in_resp3,
     info_on_a_lock_of_set_nx_knows_its_owner_and_no_fence,
     all_locks_of_a_database_are_listed_and_nothing_else.alone().with_config("default_ttl = '1h'"),
     locks_are_listed_once_each.alone(),
+    a_string_without_an_expiry_is_listed_only_if_it_was_taken_or_is_awaited.alone().with_config(OWN_RULE),
     observers_follow_every_change_of_the_holder.also_on(MANAGED_SERVICES),
     an_observer_is_no_waiter_and_ends_with_its_wait,
     every_node_names_the_client_that_took_a_lock,
@@ -95,6 +100,62 @@ fn keys_of(locks: &[Reply]) -> Vec<String> {
     keys
 }
 
+/// Runs `lockgate locks`, directly on the upstream or through the second node.
+fn run_locks(fixture: &Fixture, is_direct: bool, arguments: &str) -> String {
+    let mut command = Command::new(tools::binary());
+    command.arg("locks").args(arguments.split(' '));
+    match is_direct {
+        true => command
+            .args(["--upstream", &fixture.upstream.url()])
+            .env("LOCKGATE_LOCK_KEYS", &OWN_RULE["lock_keys = ".len()..]),
+        false => command.args(["--connect", &fixture.processes[1].addr().to_string()]),
+    };
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn a_string_without_an_expiry_is_listed_only_if_it_was_taken_or_is_awaited(fixture: &Fixture) {
+    let mut client = fixture.node(0).client();
+    for line in [
+        "SET door:7:lock pin-4711",
+        "SET door:8:lock pin-4711 EX 600",
+        "SET door:8:lock pin-4711",
+        "SETNX door:9:lock ann",
+        "SET door:9:lock pin-4711",
+        "SETNX lock:taken ann",
+        "SET lock:expiring ann EX 600",
+        "SET lock:awaited ann",
+        "SET own:lock ann",
+    ] {
+        assert!(!client.run(line).is_error(""), "{line}");
+    }
+    let _waiter = fixture.node(0).enqueue("lock:awaited", "bob", "");
+    let locks = ["lock:awaited", "lock:expiring", "lock:taken", "own:lock"];
+    for (node, options) in [(0, ""), (1, ""), (1, "OWNER ann"), (1, "NOSCAN MATCH door:*"), (0, "OWNER pin-4711")] {
+        let expected = if options.contains("door") || options.contains("pin") { &[][..] } else { &locks };
+        let listed = || keys_of(&list_all_locks(&mut fixture.node(node).client(), options));
+        eventually(&format!("only {expected:?} are listed with '{options}'"), || (listed() == expected).then_some(()));
+    }
+    for arguments in ["list", "export"] {
+        // Only a node knows how a key was written.
+        let printed = run_locks(fixture, true, arguments);
+        assert_eq!(locks.map(|key| printed.contains(key)), [true, true, false, true], "{printed}");
+        assert!(!printed.contains("pin") && !run_locks(fixture, false, arguments).contains("pin"), "{printed}");
+    }
+    if fixture.upstream.kind() != UpstreamKind::Quorum {
+        assert_eq!(run_locks(fixture, true, "force --match door:* --yes"), "no held lock matches\n");
+    }
+    eventually("the locks are freed", || {
+        run_locks(fixture, false, "force --match * --yes");
+        (client.run("EXISTS lock:taken") == Reply::Int(0)).then_some(())
+    });
+    for key in ["door:7:lock", "door:8:lock", "door:9:lock"] {
+        assert_eq!(client.run(&format!("GET {key}")).text(), "pin-4711");
+        assert_eq!(client.run(&format!("LOCK.FORCE {key}")), Reply::Int(1));
+    }
+}
+
 fn all_locks_of_a_database_are_listed_and_nothing_else(fixture: &Fixture) {
     let mut direct = fixture.direct_client();
     let mut client = fixture.node(0).client();
@@ -103,7 +164,7 @@ fn all_locks_of_a_database_are_listed_and_nothing_else(fixture: &Fixture) {
         client.acquires(&format!("orders:{number}"), if number % 3 == 0 { "ann" } else { "bob" });
     }
     direct.run("SET lock:1 somebody NX PX 3600000");
-    direct.run("SET lock:2 ann NX");
+    client.run("SET lock:2 ann NX");
     direct.run("LPUSH lock:list a");
     direct.run(&format!("SET data:big {}", "x".repeat(1_000_000)));
     if fixture.supports(DATABASES) {

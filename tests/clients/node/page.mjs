@@ -123,7 +123,7 @@ const stories = {
   async nodes() {
     await redis.duplicate({ port: Number(peerPort) }).on('error', () => {}).call('LOCK.ACQUIRE', 'deploy', 'ann', 'TTL', 600_000);
     const upstream = process.env.UPSTREAM_PORT;
-    await redis.duplicate({ port: Number(upstream) }).set('lock:around', 'somebody');
+    await redis.duplicate({ port: Number(upstream) }).set('lock:around', 'somebody', 'EX', 600);
     let commands = '';
     createConnection(Number(upstream), '127.0.0.1').on('data', (lines) => { commands += lines; }).write('MONITOR\r\n');
     const page = await open();

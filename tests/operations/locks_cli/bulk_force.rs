@@ -38,8 +38,8 @@ fn the_locks_of_an_owner_are_freed_unless_they_have_changed_hands() {
         run("LOCK.ACQUIRE shared# ann TTL 600000 SHARED").int();
         run("LOCK.ACQUIRE part# dead#:42:x TTL 600000").int();
         run("LOCK.ACQUIRE other# dead#0:42:x TTL 600000").int();
-        run("SET lock:plain# dead# NX");
-        run("SET lock:moved# dead# NX");
+        run("SET lock:plain# dead# NX EX 600");
+        run("SET lock:moved# dead# NX EX 600");
         run("SET session# dead# EX 600");
         let mut bob = fixture.client();
         bob.send_waiting_acquire(&format!("waited{round}"), "bob");
@@ -50,7 +50,7 @@ fn the_locks_of_an_owner_are_freed_unless_they_have_changed_hands() {
             run("LOCK.RELEASE again# dead#");
             run("LOCK.ACQUIRE again# dead# TTL 600000").int();
             run("DEL lock:moved#");
-            run("SET lock:moved# ann NX");
+            run("SET lock:moved# ann NX EX 600");
         }));
         assert!(printed.starts_with("KEY") && !printed.contains("other") && !printed.contains("session"), "{printed}");
         assert_eq!((printed.matches(": freed").count(), printed.matches(": skipped").count()), (4, 3), "{printed}");
@@ -75,7 +75,7 @@ fn a_pattern_is_freed_only_after_a_yes() {
     let mut wire = fixture.client();
     for route in &routes(&fixture) {
         wire.run("LOCK.ACQUIRE lock:\x1b[2J ann TTL 600000").int();
-        wire.call(&["SET", "lock:binary", "a\x1f\0b", "NX"]);
+        wire.call(&["SET", "lock:binary", "a\x1f\0b", "NX", "EX", "600"]);
         let held = "EXISTS lock:\x1b[2J lock:binary";
         assert_eq!(force(route, &["--match", "lock:*"], Some(""), || ()).status.code(), Some(1));
         let unanswered = force(route, &["--match", "lock:*"], None, || ());

@@ -51,7 +51,10 @@ pub fn load_despite_errors(sources: &ConfigSources) -> (LoadedConfig, Vec<Config
     load_with_check(sources, validate::check_default_db)
 }
 
-fn load_with_check(sources: &ConfigSources, check: fn(&Config, &mut Diagnostics)) -> (LoadedConfig, Vec<ConfigProblem>) {
+fn load_with_check(
+    sources: &ConfigSources,
+    check: fn(&Config, &mut Diagnostics),
+) -> (LoadedConfig, Vec<ConfigProblem>) {
     let file = sources.flags.config.clone().or_else(|| sources.env_var(CONFIG_FILE_ENV_VAR).map(PathBuf::from));
     let (mut config, mut diagnostics) = reader::read_all_sources(file.as_deref(), sources);
     validate::validate(&mut config, &mut diagnostics);

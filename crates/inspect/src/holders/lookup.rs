@@ -220,8 +220,10 @@ impl HolderLookup {
         let is_same_client = match record.id.fence() {
             Some(_) => query.node == node.as_bytes(),
             None => {
-                query.is_unique
-                    && (record.is_unverified() || !membership.is_alone() || !self.node.settings.observes_lease_writes())
+                let may_have_missed_extension =
+                    record.is_unverified() || !membership.is_alone() || !self.node.settings.observes_lease_writes();
+                // A record does not follow a `PERSIST`.
+                query.is_unique && (may_have_missed_extension || query.left_ms.is_none())
             }
         };
         (has_same_lease || is_same_client).then(|| Holder {

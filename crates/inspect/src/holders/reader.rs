@@ -9,6 +9,7 @@ use lockgate_core::detect::{KeyContent, KeyScope, TokenForm};
 use lockgate_core::domain::{LockKey, OwnerId};
 use lockgate_core::fair::{KeyProbe, LibraryProfile};
 use lockgate_core::group::is_group_marker;
+use lockgate_core::value::LockValue;
 use lockgate_libraries::detection::DetectionTable;
 use lockgate_locks::queue_driver::QueueDriver;
 use lockgate_node::Node;
@@ -128,6 +129,15 @@ impl LockReader {
     pub fn is_string_lock(&self, key: &LockKey, held: &HeldLock, report: &HolderReport) -> bool {
         let content = KeyContent::String { value: &held.value, has_known_holder: report.holder.is_some() };
         is_group_marker(&held.value) || self.detection_table.scope_of(key).is_lock(content)
+    }
+
+    /// Whether a list leaves a string out, unless it has waiters: only a default rule calls it a lock, and nothing else speaks for that.
+    pub fn may_be_data(&self, key: &LockKey, held: &HeldLock, report: &HolderReport) -> bool {
+        held.left_ms.is_none()
+            && report.holder.is_none()
+            && LockValue::parse(&held.value).is_none()
+            && !is_group_marker(&held.value)
+            && self.node.settings.lock_keys.read(|rules| rules.is_declared_by_default(&key.name))
     }
 
     /// Reads `keys`, which are no strings, and returns those that are locks, or with `accepts_undetected` may yet turn out to be.

@@ -184,7 +184,11 @@ impl LockListing {
             let queues = self.waiter_counts.list_queues(RPC_LIST_ENTRIES_MAX);
             let (queues, waits, reports) = join3(queues, waits, self.holders.find_holders(&queries)).await;
             let mut listed: Vec<_> = found.into_iter().zip(reports).collect();
-            listed.retain(|((key, lock), report)| self.is_known_lock(key, lock, report));
+            let counts = FastMap::from_iter(queues.waiters_by_key.iter().cloned());
+            listed.retain(|((key, lock), report)| {
+                let may_be_data = lock.held.as_ref().is_some_and(|held| self.reader.may_be_data(key, held, report));
+                self.is_known_lock(key, lock, report) && (!may_be_data || counts.contains_key(key))
+            });
             if lists_contended {
                 let is_listed =
                     |key: &LockKey| args.skips_scan || self.detection_table.scope_of(key).has_library_locks();
@@ -199,7 +203,7 @@ impl LockListing {
                 named_first = read.iter().flatten().map(|((key, _), _)| key.clone()).collect();
                 listed.extend(read.into_iter().flatten());
             }
-            let (counts, waits) = (FastMap::from_iter(queues.waiters_by_key), waits.map(FastMap::from_iter));
+            let waits = waits.map(FastMap::from_iter);
             locks.extend(listed.iter().map(|((key, lock), report)| {
                 let mut info = self.lock_info_reply(key, lock, counts.get(key).copied().unwrap_or(0), report);
                 if let LockReply::Map(fields) = &mut info {

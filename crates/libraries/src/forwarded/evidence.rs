@@ -23,15 +23,17 @@ pub(super) fn choose_evidence(
     // Only the key's name or the form of its family's tokens tells a renewal from a write to data. Under a rule that declares all keys
     // there is neither, so a renewal counts there only once a lock has lost its node.
     let has_orphans = || context.recovery.may_have_orphaned_locks(targets.node.clock.now_unix_ms());
+    let listed_string =
+        || if rules.is_declared_by_default(name) { HoldEvidence::ExpiringString } else { HoldEvidence::String };
     match taking {
         _ if rules.is_set_lock(name) && context.command.kind != WriteKind::Delete => {
             return Some(HoldEvidence::String);
         }
-        // Any string in such a key is listed, whichever command has written it.
+        // A string in such a key is listed, whichever command has written it.
         None | Some(Taking::ByRenewal)
             if scope == KeyScope::Declared && rules.is_declared_by_name(name) && context.command.may_write_string() =>
         {
-            return Some(HoldEvidence::String);
+            return Some(listed_string());
         }
         // The client has seen whether the key exists.
         None if scope.is_declared() && context.source.is_watching(name) && context.command.sets_string() => {
@@ -42,7 +44,7 @@ pub(super) fn choose_evidence(
         Some(Taking::IfAbsent) => return Some(HoldEvidence::AnyToken(scope.token_form())),
         Some(Taking::ByScript) if rules.is_declared_by_name(name) => return Some(HoldEvidence::Exists),
         Some(Taking::ByRenewal) if scope == KeyScope::Declared && context.command.kind == WriteKind::Expire => {
-            return Some(HoldEvidence::String);
+            return Some(listed_string());
         }
         Some(Taking::ByRenewal) if rules.is_declared_by_name(name) => return Some(HoldEvidence::Renewal),
         Some(Taking::ByRenewal) if !own.exists && (is_detected || has_orphans()) => {

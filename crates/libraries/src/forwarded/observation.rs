@@ -10,7 +10,7 @@ use futures_util::future::{LocalBoxFuture, try_join_all};
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyKind, KeyProbe, ScriptDigest};
-use lockgate_locks::events::HoldChange;
+use lockgate_locks::events::{GrantKind, Granted, HoldChange};
 use lockgate_locks::holds::{Deletion, Deletions, Holds, RecordedLease};
 use lockgate_locks::queue_driver::QueueDriver;
 use lockgate_node::Node;
@@ -18,7 +18,7 @@ use lockgate_node::hold_id::{HoldId, token_hold_key};
 use lockgate_recovery::RecoveryPeers;
 use lockgate_store::StoreError;
 use lockgate_store::forwarded::{
-    DryRecorder, KeyChange, KeyRead, ObservedKey, ObservedWrite, ReadReplies, WriteEffect,
+    DryRecorder, HoldEvidence, KeyChange, KeyRead, ObservedKey, ObservedWrite, ReadReplies, WriteEffect,
 };
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::recovery::Access;
@@ -431,12 +431,33 @@ impl Interests {
             if interest.may_change_hold && released.is_empty() && effect.released_holders == 0 {
                 self.apply_to_hold(key, interest, (effect.before.as_ref(), after), sent_at);
             }
+            if *hold_evidence == Some(HoldEvidence::Exists) && reply.is_some() {
+                self.record_if_taken_without_expiry(key, effect.before.as_ref(), after, sent_at);
+            }
             if hold_evidence.is_some() && interest.own_value.is_none() {
                 self.report_if_extended(key, write, effect.before.as_ref(), after);
             }
             if after.kind == KeyKind::Absent {
                 targets.queue_driver.on_key_deleted(key);
             }
+        }
+    }
+
+    /// Under a default rule, only a record of its holder tells a lock without an expiry from data. The ledger keeps no value for it.
+    fn record_if_taken_without_expiry(
+        &self,
+        key: &LockKey,
+        before: Option<&KeyProbe>,
+        after: &KeyProbe,
+        sent_at: MonotonicTime,
+    ) {
+        let was_absent = before.is_some_and(|before| before.kind == KeyKind::Absent);
+        let Some(token) = after.value.as_deref().filter(|_| was_absent && after.left_ms.is_none()) else { return };
+        if self.targets.node.settings.lock_keys.read(|rules| rules.is_declared_by_default(&key.name)) {
+            let kind = GrantKind::Script { token };
+            let granted =
+                Granted { kind, client: &self.client, lease_ms: None, waited_us: None, tracks_connection: false };
+            self.targets.holds.apply(key, HoldChange::Granted(granted), sent_at);
         }
     }
 

@@ -56,7 +56,14 @@ impl ReadPlanner<'_, '_> {
             true => self.reads_of_hold(&own, self.context.source.rules().has_long_locks(name)),
             false => (KeyRead::Nothing, KeyRead::Nothing),
         };
-        if hold_evidence == Some(HoldEvidence::Created) {
+        // A script is read before anyway, unless the key is known to be held.
+        let may_take_default_key = || {
+            command.taking_of(name) == Some(Taking::IfAbsent)
+                && self.context.source.rules().is_declared_by_default(name)
+        };
+        if hold_evidence == Some(HoldEvidence::Created)
+            || (hold_evidence == Some(HoldEvidence::Exists) && may_take_default_key())
+        {
             before = before.max(KeyRead::Expiry);
         }
         if has_script_holder || (has_pollers && !own.exists) {

@@ -44,6 +44,7 @@ pub struct LockKeyRule {
     pattern: KeyGlob,
     /// The keys are data. Neither this rule nor a later one applies to them.
     is_data: bool,
+    is_default: bool,
     /// The users that the rule applies to. Empty means all.
     users: Vec<Box<[u8]>>,
     mode: Mode,
@@ -225,6 +226,11 @@ impl LockKeyRules {
         self.declaring_rules(name).any(|rule| rule.name.bytes().any(|byte| byte != b'*'))
     }
 
+    /// Whether only a default rule declares the key. Nobody has then said that it is a lock, so a string without an expiry may be data.
+    pub fn is_declared_by_default(&self, name: &[u8]) -> bool {
+        self.declaring_rules(name).next().is_some_and(|rule| rule.is_default)
+    }
+
     /// A rule that declares the key goes before one that detects it.
     fn recovery_policy(&self, name: &[u8]) -> KeyPolicy {
         let rule = self.declaring_rules(name).next().or_else(|| self.all_matching(name).next());
@@ -300,6 +306,7 @@ impl LockKeyRule {
             name: rule.pattern.as_str().into(),
             pattern: KeyGlob::new(rule.pattern.as_bytes()),
             is_data: rule.data,
+            is_default: rule.is_default(),
             users: rule.users.iter().map(|user| user.as_bytes().into()).collect(),
             mode: rule.mode,
             set_nx_mode: rule.mode.max(general),

@@ -27,6 +27,7 @@ pub enum HoldEvidence {
     /// It exists, and was not stored as data through this node.
     Renewal,
     String,
+    ExpiringString,
     /// It is a string that can be a token of this form. Its expiry may follow in another command.
     AnyToken(TokenForm),
     /// The key expires, and has one of these tokens.
@@ -51,6 +52,7 @@ impl HoldEvidence {
             HoldEvidence::Created => before.is_some_and(|before| before.kind == KeyKind::Absent),
             HoldEvidence::Renewal => return Some(Origin::Renewal),
             HoldEvidence::String => after.kind == KeyKind::String,
+            HoldEvidence::ExpiringString => after.kind == KeyKind::String && after.left_ms.is_some(),
             HoldEvidence::AnyToken(form) => {
                 after.value.as_deref().is_some_and(|value| is_token(value) && form.fits(value))
             }

@@ -209,7 +209,9 @@ impl WaitGraph {
             parties[0].take_if(|holder| entry.owner == Some(*holder));
             for (kind, party) in parties.into_iter().enumerate().filter_map(|(kind, party)| Some((kind, party?))) {
                 for &next in &self.parties[party].waits {
-                    if kind == GRANT_CONNECTION_INDEX && !DependencyKind::GrantConnection.applies_to(&self.waits[next].wait) {
+                    if kind == GRANT_CONNECTION_INDEX
+                        && !DependencyKind::GrantConnection.applies_to(&self.waits[next].wait)
+                    {
                         continue;
                     }
                     if next == start {

@@ -41,7 +41,8 @@ pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, co
     let Some((Handling::Local(local), _)) = resolved else { return false };
     let (is_multi, is_pubsub_only) = (dedicated.state.is_multi, dedicated.modes().is_pubsub_only());
     // The upstream's own `RESET` leads to database 0.
-    let needs_new_link = local == LocalCommand::Reset && args.len() == 1 && client.worker.shared.startup_config.initial_db() != 0;
+    let needs_new_link =
+        local == LocalCommand::Reset && args.len() == 1 && client.worker.shared.startup_config.initial_db() != 0;
     if dedicated.is_relay
         && !needs_new_link
         && dedicated.acl_recheck.is_none()
