@@ -106,9 +106,4 @@ impl QuorumWrites {
     pub async fn prepare_set_nx(&self, masters: &MasterCallers, key: &LockKey, value: &[u8]) -> bool {
         self.node.store.quorum_commands().check_set_nx_conflict(masters, key, value).await
     }
-
-    /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
-    pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
-        self.node.store.quorum_commands().script_uses_undeclared_keys(command)
-    }
 }

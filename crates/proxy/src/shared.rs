@@ -142,6 +142,9 @@ pub fn build_shared_state(
     let dedicated_links_in_use = Arc::new(AtomicUsize::new(0));
     lock_service.upstream_health().monitor().track_pool_usage(dedicated_links_in_use.clone(), config.links.own_max);
     let servers = track_servers(config, &lock_service);
+    let clients = registry.clone();
+    servers.on_change(move || clients.disconnect_bound_to_servers());
+    let scripts = servers.scripts().clone();
     let closes_clients_on_outage = Arc::new(AtomicBool::new(config.when_away == UnavailablePolicy::Close));
     subscribe_to_config_changes(
         config,
@@ -170,7 +173,7 @@ pub fn build_shared_state(
         client_pause: ClientPause::new(),
         unsent_subscriptions: UnsentSubscriptions::default(),
         acl_accounts,
-        known_scripts: Arc::default(),
+        known_scripts: Arc::new(KnownScripts::new(move |digest| scripts.text(digest))),
         lock_service,
         dedicated_links_in_use,
         servers,

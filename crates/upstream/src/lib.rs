@@ -2,11 +2,13 @@
 //!
 //! From the bottom up: `transport` has sockets, `connect` opens a connection, `link` runs one, and `links` manages all of a worker's links
 //! to one server. `cluster` presents many servers as one, `topology` finds the master, `router` follows it, and `call` sends single
-//! commands. `epoch` holds lock scripts back from a master that may have lost writes.
+//! commands. `epoch` holds lock scripts back from a master that may have lost writes. `client_scripts` brings the clients' scripts to
+//! the servers that lack them.
 
 mod any_master;
 pub mod call;
 pub mod capabilities;
+pub mod client_scripts;
 pub mod cluster;
 pub mod confirmation;
 pub mod connect;

@@ -154,12 +154,7 @@ fn a_script_is_loaded_where_ask_points_and_once_on_each_master() {
     let digest = ann.run("SCRIPT LOAD return(7)").text();
     let newcomer = cluster.add_master();
     cluster.begin_migration("k", newcomer);
-    // Reload the script after `NOSCRIPT`, as client libraries do.
-    eventually("the new master runs it", || {
-        assert!(ann.run(&format!("EVALSHA {digest} 1 k")).is_error("NOSCRIPT"));
-        assert_eq!(ann.run("SCRIPT LOAD return(7)").text(), digest);
-        (ann.run(&format!("EVALSHA {digest} 1 k")) == Reply::Int(7)).then_some(())
-    });
+    assert_eq!(ann.run(&format!("EVALSHA {digest} 1 k")), Reply::Int(7));
     // A master would reject a second `FUNCTION LOAD` of the same library.
     let library = "#!lua name=l\nredis.register_function('f', function() return 8 end)";
     assert_eq!(Reply::parse(&ann.call(&["FUNCTION", "LOAD", library])).text(), "l");

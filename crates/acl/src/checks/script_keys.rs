@@ -2,12 +2,13 @@
 //! user can confine the script. Anything that is not plainly harmless is refused.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ring::digest;
 
 const SCRIPT_BYTES_MAX: usize = 16 << 10;
-/// Beyond this number all are forgotten, and clients load theirs again.
+/// Beyond this number all are forgotten, and read again when they are called.
 const KNOWN_SCRIPTS_MAX: usize = 4096;
 
 /// Commands whose first argument is their only key.
@@ -26,14 +27,29 @@ const FORBIDDEN_WORDS: &str = "function server load loadstring loadfile dofile r
 pub(crate) type CalledCommands = Arc<[&'static str]>;
 
 /// The scripts that restricted users have sent, by SHA1, for their `EVALSHA`. `None` stands for one that may reach other keys.
-#[derive(Debug, Default)]
-pub struct KnownScripts(Mutex<HashMap<[u8; 40], Option<CalledCommands>>>);
+pub struct KnownScripts {
+    read: Mutex<HashMap<[u8; 40], Option<CalledCommands>>>,
+    find_text: Box<FindText>,
+}
+
+type FindText = dyn Fn(&[u8; 40]) -> Option<Arc<[u8]>> + Send + Sync;
+
+impl fmt::Debug for KnownScripts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KnownScripts").finish_non_exhaustive()
+    }
+}
 
 impl KnownScripts {
+    /// `find_text` returns the text of a script that a client has sent, by its lower-case digest.
+    pub fn new(find_text: impl Fn(&[u8; 40]) -> Option<Arc<[u8]>> + Send + Sync + 'static) -> KnownScripts {
+        KnownScripts { read: Mutex::default(), find_text: Box::new(find_text) }
+    }
+
     pub(crate) fn add(&self, text: &[u8]) -> Option<CalledCommands> {
         let sha1 = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, text);
         let hex: String = sha1.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        let (commands, mut known) = (called_commands(text), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let (commands, mut known) = (called_commands(text), self.read.lock().unwrap_or_else(PoisonError::into_inner));
         if known.len() >= KNOWN_SCRIPTS_MAX {
             known.clear();
         }
@@ -44,7 +60,8 @@ impl KnownScripts {
     /// `None` if no script with this digest has been seen.
     pub(crate) fn find(&self, sha1: &[u8]) -> Option<Option<CalledCommands>> {
         let sha1: [u8; 40] = sha1.to_ascii_lowercase().try_into().ok()?;
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&sha1).cloned()
+        let known = self.read.lock().unwrap_or_else(PoisonError::into_inner).get(&sha1).cloned();
+        known.or_else(|| Some(self.add(&(self.find_text)(&sha1)?)))
     }
 }
 

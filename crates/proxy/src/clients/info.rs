@@ -140,6 +140,8 @@ pub struct ClientInfo {
     link_pin_count: AtomicU32,
     /// Another client redirects its tracking invalidations to this client, so this client must keep a dedicated upstream link.
     needs_dedicated_link: AtomicBool,
+    /// The client relies on something that only the present servers have.
+    is_bound_to_servers: AtomicBool,
     /// Notified when the session gets a dedicated upstream link or fails to get one.
     dedicated_link_changed: Notify,
     pub status: ConnectionStatus,
@@ -165,6 +167,7 @@ impl ClientInfo {
             upstream_id: AtomicU64::new(0),
             link_pin_count: AtomicU32::new(0),
             needs_dedicated_link: AtomicBool::new(false),
+            is_bound_to_servers: AtomicBool::new(false),
             dedicated_link_changed: Notify::new(),
             status,
         }
@@ -270,6 +273,15 @@ impl ClientInfo {
             3 => ControlRequest::UnblockError,
             _ => ControlRequest::None,
         }
+    }
+
+    /// Makes the connection end when a master restarts, is replaced or joins the cluster.
+    pub fn bind_to_servers(&self) {
+        self.is_bound_to_servers.store(true, Ordering::SeqCst);
+    }
+
+    pub fn is_bound_to_servers(&self) -> bool {
+        self.is_bound_to_servers.load(Ordering::SeqCst)
     }
 
     pub fn is_killed(&self) -> bool {

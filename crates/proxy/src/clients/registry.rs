@@ -152,6 +152,17 @@ impl ClientRegistry {
         }
     }
 
+    pub fn disconnect_bound_to_servers(&self) {
+        let bound = self.all_clients().into_iter().filter(|client| client.is_bound_to_servers() && !client.is_killed());
+        let closed = bound.inspect(|client| client.send_control_request(ControlRequest::Kill)).count();
+        if closed > 0 {
+            tracing::info!(
+                closed,
+                "the upstream has a new master; closing the connections whose functions, settings or scripts it may lack"
+            );
+        }
+    }
+
     pub fn clients_of_users(&self, users: &[&[u8]]) -> Vec<Arc<ClientInfo>> {
         let is_match = |profile: &ClientProfile| profile.auth.is_some() && users.contains(&profile.user.as_slice());
         self.all_clients().into_iter().filter(|client_info| is_match(&client_info.profile())).collect()

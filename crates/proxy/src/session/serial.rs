@@ -11,11 +11,11 @@ use super::auth::{
     forward_stateless_with, handle_account_command, run_auth, run_hello, run_reset, run_select,
 };
 use super::backend::{CommandKind, SendCommand, is_write_command};
-use super::client::{ClientOutput, DelayedOutput};
+use super::client::{ClientOutput, DelayedOutput, Prerequisite};
 use super::commands::{
     RESERVED_CHANNEL_ERROR, answer_sentinel_discovery, forward_serially_on_dedicated, handle_address_command,
-    record_cluster_command, record_library, redirect_cluster_client, reveals_server_addresses, run_client_command,
-    run_command_introspection, run_deluser, run_info,
+    meet_prerequisite, record_cluster_command, record_library, redirect_cluster_client, reveals_server_addresses,
+    run_client_command, run_command_introspection, run_deluser, run_info,
 };
 use super::locks::{
     LockCommandFilter, PauseOutcome, Route, Sender, read_around, route_quorum_command, send_observed, shadow_mode_sink,
@@ -96,7 +96,8 @@ pub async fn run_serially(
     if conn.client.is_redirected() && Box::pin(redirect_cluster_client(conn, &command, &frame)).await? {
         return Ok(());
     }
-    match parsed {
+    let prerequisite = meet_prerequisite(conn, &command[frame.name_range.clone()], &command).await?;
+    let outcome = match parsed {
         Some(parsed) => Box::pin(run_local_command(conn, locks, LocalCommand::Lock, &command, Some(parsed))).await,
         None => match route_serial_command(conn, locks, &command, &frame, plan).await {
             // The commands behind it would run in the wrong database, or outside their transaction, if the upstream returned.
@@ -107,7 +108,12 @@ pub async fn run_serially(
             }
             outcome => outcome,
         },
+    };
+    // The command may have waited for a restart, which concerns only the connections that were bound before it.
+    if outcome.is_ok() && prerequisite == Prerequisite::Binding {
+        conn.info().bind_to_servers();
     }
+    outcome
 }
 
 fn governs_later_commands(name: &[u8]) -> bool {
@@ -432,7 +438,7 @@ async fn run_on_dedicated_link(
     let slot = blocks_in_cluster.then(|| slot_of_command(&links.upstream_info(), command, frame)).flatten();
     conn.acquire_dedicated_link(reason, slot).await?.map_err(|error| SerialError::no_dedicated_link(reason, error))?;
     // The new master would confirm a write that it may never have got. A direct connection would have closed with the old one.
-    if written_master.is_some_and(|master| master.is_former()) {
+    if written_master.is_some_and(|master| master.has_changed()) {
         return Err(SerialError::Close(Vec::new()));
     }
     forward_serially_on_dedicated(conn, command, frame).await.map(drop)

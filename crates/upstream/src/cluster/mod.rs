@@ -24,4 +24,5 @@ mod stream;
 pub mod written;
 
 pub(crate) use self::nodes::{Cluster, NO_SLOT_MAP_REASON};
+pub(crate) use self::route::scan_request_frame;
 pub use self::route::{slot_of_command, stays_in_slot};

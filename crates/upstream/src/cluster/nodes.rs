@@ -118,7 +118,8 @@ impl Cluster {
             before.masters.into_iter().chain(before.moved_slots.into_values()).chain(before.former_masters).collect();
         for master in &map.masters {
             let index = known.iter().position(|node| node.address == master.address);
-            let node = index.map_or_else(|| self.new_node(&master.address), |index| known.swap_remove(index));
+            let node = index
+                .map_or_else(|| self.new_node(&master.address, &before.slot_map), |index| known.swap_remove(index));
             if node.links.is_former() {
                 node.links.failover.mark_current_master();
             }
@@ -147,7 +148,11 @@ impl Cluster {
         self.routes_version.update(|version| version + 1);
     }
 
-    fn new_node(&self, address: &Address) -> Rc<ClusterNode> {
+    /// `map` is the one that this worker has used so far.
+    fn new_node(&self, address: &Address, map: &SlotMap) -> Rc<ClusterNode> {
+        if map.is_complete() && !self.context.servers.contains(address) {
+            self.context.servers.record_change();
+        }
         let (ask_redirected_at, is_unresponsive, has_probe_task) = Default::default();
         let endpoint = Endpoint { address: address.clone(), ..self.context.endpoint.clone() };
         let links = ServerLinks::new(self.context.clone(), endpoint, LinkTarget::ClusterNode);
@@ -243,11 +248,11 @@ impl Cluster {
     pub(super) fn get_or_add_node(&self, address: &Address) -> Rc<ClusterNode> {
         self.apply_latest_map();
         let mut nodes = self.nodes.borrow_mut();
-        let NodeTable { masters, moved_slots, former_masters, .. } = &mut *nodes;
+        let NodeTable { slot_map, masters, moved_slots, former_masters } = &mut *nodes;
         let mut all = masters.iter().chain(moved_slots.values()).chain(former_masters.iter());
         let known = all.find(|node| node.address == *address).cloned();
         let node = known.unwrap_or_else(|| {
-            let node = self.new_node(address);
+            let node = self.new_node(address, slot_map);
             former_masters.truncate(FORMER_MASTERS_MAX - 1);
             former_masters.insert(0, node.clone());
             node

@@ -36,7 +36,7 @@ pub(super) enum Route {
 }
 
 /// Scans the command at the start of `input`. The session has already checked its size.
-pub(super) fn scan_request_frame(input: &[u8]) -> Option<RequestFrame> {
+pub(crate) fn scan_request_frame(input: &[u8]) -> Option<RequestFrame> {
     const LIMITS: RequestLimits =
         RequestLimits { args_max: i32::MAX as u64, bulk_max_bytes: u64::MAX >> 1, is_unauthenticated: false };
     RequestScanner::new().scan_command(input, &LIMITS).ok()?

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::LocalBoxFuture;
 
 use super::kill::KillHandle;
+use crate::client_scripts::LinkScripts;
 use crate::epoch::MasterIdentity;
 use crate::servers::capacity::{LimitReached, ServerConnections};
 use crate::transport::socket::{Reader, Socket, Writer};
@@ -60,6 +61,8 @@ pub struct ConnectedLink {
     pub(crate) kill_handle: Option<Rc<KillHandle>>,
     /// Resolves when a later connection has found another server at this address. This one may then never get a reply again.
     pub(crate) server_replaced: Option<LocalBoxFuture<'static, ()>>,
+    /// `None` for a virtual connection to a cluster, whose links to the nodes send the scripts' texts.
+    pub(crate) scripts: Option<LinkScripts>,
 }
 
 impl ConnectedLink {
@@ -84,6 +87,7 @@ impl ConnectedLink {
             requires_master: false,
             kill_handle: None,
             server_replaced: None,
+            scripts: None,
         }
     }
 

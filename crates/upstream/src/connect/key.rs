@@ -22,6 +22,18 @@ pub enum Identity {
     Mirrored(Rc<MirroredUser>),
 }
 
+impl Identity {
+    /// The name of the user on the upstream. It is empty for the service user, whose name is in the URL.
+    pub fn user_name(&self) -> &[u8] {
+        match self {
+            Identity::Anonymous | Identity::Unauthenticated => b"default",
+            Identity::Service => b"",
+            Identity::Named(credentials) => credentials.user_or_default(),
+            Identity::Mirrored(mirrored) => mirrored.credentials.user_or_default(),
+        }
+    }
+}
+
 /// An upstream user that Lockgate creates. Every new link creates it again, because a new or restarted master may not have it.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct MirroredUser {

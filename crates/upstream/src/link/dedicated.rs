@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
+use crate::client_scripts::{CallOutcome, LinkScripts};
 use crate::connect::{ConnectedLink, LinkHolder, LinkKey};
 use crate::epoch::Epoch;
 use crate::transport::write_buffer::WriteBuffer;
@@ -99,12 +100,14 @@ impl DedicatedLink {
 
     /// Records the link's new user, database and protocol after `AUTH`, `SELECT` or `HELLO`.
     pub fn set_key(&mut self, key: LinkKey) {
+        self.connection.scripts.iter_mut().for_each(|scripts| scripts.set_identity(key.identity.clone()));
         self.key = key;
     }
 
     /// Releases the link's permit. The link must have no session and no pending replies.
     pub(crate) fn mark_idle(&mut self) {
         self.has_sent_request = false;
+        self.connection.scripts.iter().for_each(LinkScripts::forget_sent);
         self.permit = None;
     }
 
@@ -130,6 +133,27 @@ impl DedicatedLink {
     pub fn queue_request(&mut self, bytes: &[u8]) {
         self.has_sent_request = true;
         self.out.bytes.extend_from_slice(bytes);
+    }
+
+    /// Queues a client's command or its first part. A call by digest gets the script's text if the server may lack it.
+    pub fn queue_command(&mut self, command: &[u8]) {
+        let with_text = self.connection.scripts.as_ref().and_then(|scripts| scripts.prepare(command));
+        self.queue_request(with_text.as_deref().unwrap_or(command));
+    }
+
+    /// Whether a call has been given a script's text since [`Self::settle_text_calls`].
+    #[inline]
+    pub fn has_text_calls(&self) -> bool {
+        self.connection.scripts.as_ref().is_some_and(LinkScripts::has_sent)
+    }
+
+    /// Reports the worst outcome of the commands since the last report. All must have been answered, and no transaction may be open.
+    pub fn settle_text_calls(&self, outcome: CallOutcome) {
+        if let Some(scripts) = &self.connection.scripts
+            && let Some(calls) = scripts.take_sent()
+        {
+            scripts.settle(&calls, outcome);
+        }
     }
 
     pub fn unwritten_bytes(&self) -> usize {

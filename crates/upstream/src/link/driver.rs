@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::sink::{ReplyLoss, ReplySink};
 use super::{BACKLOG_MAX_BYTES, Link, LinkStage};
+use crate::client_scripts::CallOutcome;
 use crate::connect::{ConnectError, ConnectResult, ConnectedLink};
 use crate::links::MASTER_CHANGED_MESSAGE;
 use crate::transport::budget::yield_to_other_tasks;
@@ -36,6 +37,7 @@ impl Link {
         let on_panic = |Panicked| Err(ConnectError::Unreachable(LINK_PANIC_MESSAGE.into()));
         let connected = catch_panic(connected).await.unwrap_or_else(on_panic);
         let connected = connected.map_err(|error| self.fail_connect(error)).ok()?;
+        self.client_scripts.iter().for_each(|scripts| scripts.on_connected(connected.run_id.as_deref()));
         self.server_run_id.replace(connected.run_id);
         self.opened_in.get_or_init(|| (connected.identity.epoch_name, Instant::now()));
         if self.required_epoch.take().is_some_and(|epoch| !self.leads_to(&epoch)) {
@@ -218,6 +220,9 @@ impl Link {
             };
             if std::mem::take(&mut front.awaits_exec) && !ends_transaction(bytes) {
                 return Err("the upstream has refused to end a transaction".into());
+            }
+            if let Some((calls, scripts)) = front.text_calls.take().zip(self.client_scripts.as_ref()) {
+                scripts.settle(&calls, CallOutcome::of_reply(bytes));
             }
             // With a push listener, scan one reply at a time, because a push may arrive between two replies.
             let is_refused = may_be_demoted && io.scanner.is_between_frames() && is_read_only_error(bytes);

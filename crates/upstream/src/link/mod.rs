@@ -32,6 +32,8 @@ pub(crate) use self::sink::PushListener;
 use self::sink::{CallbackSink, RepliesCallback};
 pub use self::sink::{CollectedReplies, ReplyLoss, ReplySink};
 use self::stuck::{StuckLinkDetector, StuckLinkMonitor};
+use crate::client_scripts::{LinkScripts, TextCall};
+use crate::cluster::scan_request_frame;
 use crate::cluster::slot::Slot;
 use crate::connect::kill::{KillHandle, SuspectLink};
 use crate::transport::write_buffer::WriteBuffer;
@@ -127,6 +129,14 @@ struct PendingReplies {
     count: u32,
     /// The next of these replies is that to an `EXEC`.
     awaits_exec: bool,
+    /// The next of these replies shows whether the server has run these calls, and so has their scripts.
+    text_calls: Option<Box<[TextCall]>>,
+}
+
+impl PendingReplies {
+    fn new(sink: &Rc<dyn ReplySink>, count: u32) -> PendingReplies {
+        PendingReplies { sink: sink.clone(), count, awaits_exec: false, text_calls: None }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -171,6 +181,8 @@ pub struct Link {
     /// The epoch of the master, once that is identified.
     pub(crate) epoch: RefCell<Option<Arc<Epoch>>>,
     script_support: ScriptSupport,
+    /// `None` for a link to a whole cluster.
+    client_scripts: Option<LinkScripts>,
     socket_read_count: Cell<u64>,
     kill_handle: RefCell<Option<Rc<KillHandle>>>,
     connect_finished: Notify,
@@ -196,10 +208,17 @@ impl Link {
     /// Creates a link that buffers requests until it is connected. A link with a `push_listener` serves a single client connection.
     pub(crate) fn new_connecting(
         monitor: &Rc<StuckLinkMonitor>,
+        client_scripts: Option<LinkScripts>,
         push_listener: Option<Rc<dyn PushListener>>,
     ) -> Rc<Link> {
         let last_used = Cell::new(Some(Instant::now()));
-        Rc::new(Link { stuck_monitor: Some(monitor.clone()), push_listener, last_used, ..Link::default() })
+        Rc::new(Link {
+            stuck_monitor: Some(monitor.clone()),
+            client_scripts,
+            push_listener,
+            last_used,
+            ..Link::default()
+        })
     }
 
     /// Creates a link that represents a whole cluster. `stream` routes its commands to the nodes.
@@ -313,7 +332,27 @@ impl Link {
             return stream.send(requests, sink, false);
         }
         self.send_deferred();
-        self.append(requests, sink, count);
+        match self.client_scripts.as_ref().filter(|scripts| scripts.may_need_text(requests)) {
+            Some(scripts) => self.append_with_texts(scripts, requests, sink, count),
+            None => self.append(requests, sink, count),
+        }
+    }
+
+    #[cold]
+    fn append_with_texts(&self, scripts: &LinkScripts, mut requests: &[u8], sink: &Rc<dyn ReplySink>, count: u32) {
+        for _ in 0..count {
+            let frame = scan_request_frame(requests).expect("each reply has a complete request");
+            let command;
+            (command, requests) = requests.split_at(frame.len);
+            let with_text = scripts.prepare(command);
+            if let text_calls @ Some(_) = scripts.take_sent() {
+                self.pending_by_sink
+                    .borrow_mut()
+                    .push_back(PendingReplies { text_calls, ..PendingReplies::new(sink, 0) });
+            }
+            self.append(with_text.as_deref().unwrap_or(command), sink, 1);
+        }
+        assert!(requests.is_empty(), "each request has a reply");
     }
 
     /// Like [`Self::send`]. The link closes if the upstream leaves the transaction open, which would swallow other sessions' commands.
@@ -322,7 +361,12 @@ impl Link {
             return stream.send_whole_transaction(transaction, sink);
         }
         self.send(transaction.before_exec, sink, transaction.count - 1);
-        self.pending_by_sink.borrow_mut().push_back(PendingReplies { sink: sink.clone(), count: 0, awaits_exec: true });
+        let text_calls = self.client_scripts.as_ref().and_then(|scripts| {
+            scripts.on_exec();
+            scripts.take_sent()
+        });
+        let exec = PendingReplies { awaits_exec: true, text_calls, ..PendingReplies::new(sink, 0) };
+        self.pending_by_sink.borrow_mut().push_back(exec);
         self.append(transaction.exec, sink, 1);
     }
 
@@ -342,7 +386,7 @@ impl Link {
         let mut pending = self.pending_by_sink.borrow_mut();
         match pending.back_mut() {
             Some(last) if Rc::ptr_eq(&last.sink, sink) && last.count < u32::MAX / 2 => last.count += count,
-            _ => pending.push_back(PendingReplies { sink: sink.clone(), count, awaits_exec: false }),
+            _ => pending.push_back(PendingReplies::new(sink, count)),
         }
         if let (0, Some(monitor)) = (self.pending_replies.get(), &self.stuck_monitor) {
             monitor.on_reply_pending();

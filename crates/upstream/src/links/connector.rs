@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::pools::Lane;
 use super::settings::{LinkSettings, RouterContext};
+use crate::client_scripts::LinkScripts;
 use crate::connect::attempts::AttemptRace;
 use crate::connect::incompatibility::Incompatibility;
 use crate::connect::{ConnectError, ConnectOptions, ConnectResult, HandshakeMode, Identity, LinkKey, open_connection};
@@ -114,6 +115,7 @@ impl ServerConnector {
         };
         self.server_health.record_rtt(duration / ROUND_TRIPS_PER_CONNECT);
         self.peer_monitor.add_connection(&connected.writer);
+        connected.scripts = self.link_scripts(key).inspect(|scripts| scripts.on_connected(connected.run_id.as_deref()));
         if matches!(mode, HandshakeMode::Full | HandshakeMode::Named(_)) {
             connected.reached_limit = self.server_health.capacity.record_new_link(connected.server_connections);
             if !connected.is_server_busy {
@@ -131,9 +133,18 @@ impl ServerConnector {
                 if self.server_health.has_unreported_restart.swap(false, Ordering::Relaxed) {
                     (self.context.on_possible_failover)(());
                 }
+            } else {
+                // Nothing shows that this is the server which the other links have reached.
+                self.context.servers.scripts().on_new_server();
             }
         }
         Ok(connected)
+    }
+
+    /// `None` for a whole cluster.
+    pub(super) fn link_scripts(&self, key: &LinkKey) -> Option<LinkScripts> {
+        let identity = self.normalize_identity(&key.identity).clone();
+        self.cluster_transport.is_none().then(|| LinkScripts::new(self.context.servers.scripts().clone(), identity))
     }
 
     /// Tells all workers to close their links to the servers that had this address before.
@@ -189,7 +200,10 @@ impl ServerConnector {
 
     pub fn set_former_master(&self, is_former: bool) {
         self.is_former.set(is_former);
-        self.server_health.is_former.store(is_former, Ordering::Relaxed);
+        let was_former = self.server_health.is_former.swap(is_former, Ordering::Relaxed);
+        if is_former && !was_former && !self.is_address_unknown() {
+            self.context.servers.record_change();
+        }
         if is_former {
             self.demoted.notify_waiters();
         }
@@ -201,11 +215,12 @@ impl ServerConnector {
     }
 
     /// Replaces the identity `Service` with `Anonymous` if the URL has no credentials. Both are then the default user, and can share links.
-    pub fn normalize_link_key(&self, mut key: LinkKey) -> LinkKey {
-        if key.identity == Identity::Service && !self.has_credentials() {
-            key.identity = Identity::Anonymous;
-        }
-        key
+    pub fn normalize_identity<'a>(&self, identity: &'a Identity) -> &'a Identity {
+        if *identity == Identity::Service && !self.has_credentials() { &Identity::Anonymous } else { identity }
+    }
+
+    pub fn normalize_link_key(&self, key: LinkKey) -> LinkKey {
+        LinkKey { identity: self.normalize_identity(&key.identity).clone(), ..key }
     }
 
     /// The link key for Lockgate's own commands in the database of the upstream's URL.

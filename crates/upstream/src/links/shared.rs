@@ -240,7 +240,7 @@ impl SharedLinks {
         holder: LinkHolder,
         push_listener: Option<Rc<dyn PushListener>>,
     ) -> Rc<Link> {
-        let link = Link::new_connecting(&self.stuck_monitor, push_listener);
+        let link = Link::new_connecting(&self.stuck_monitor, self.connector.link_scripts(&key), push_listener);
         // Spawn the future unboxed, because this task is polled for every batch of requests.
         tokio::task::spawn_local(self.clone().run_link(link.clone(), key, holder));
         link

@@ -19,6 +19,7 @@ use self::capacity::Capacity;
 use self::info_permissions::InfoPermissionCache;
 use self::rtt::RttEstimator;
 use self::write_check::WriteCheck;
+use crate::client_scripts::ScriptTable;
 use lockgate_config::url::Address;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 
@@ -59,6 +60,17 @@ struct ServerRegistry {
     /// The servers, sorted by their address as a string.
     servers: Mutex<Vec<(Address, Arc<ServerHealth>)>>,
     on_breaker_change: OnceLock<BreakerChangeCallback>,
+    scripts: Arc<ScriptTable>,
+    change_count: AtomicU64,
+    on_change: OnceLock<Box<dyn Fn() + Send + Sync>>,
+}
+
+impl ServerRegistry {
+    fn record_change(&self) {
+        self.scripts.on_new_server();
+        self.change_count.fetch_add(1, Ordering::SeqCst);
+        self.on_change.get().inspect(|callback| callback());
+    }
 }
 
 impl Servers {
@@ -69,6 +81,30 @@ impl Servers {
     /// Calls `callback` whenever a breaker changes state. Set once, before any link is opened.
     pub fn on_breaker_change(&self, callback: impl Fn(&BreakerChange) + Send + Sync + 'static) {
         let _ = self.0.on_breaker_change.set(Box::new(callback));
+    }
+
+    /// Calls `callback` whenever [`Self::change_count`] rises. Set once, before any link is opened.
+    pub fn on_change(&self, callback: impl Fn() + Send + Sync + 'static) {
+        let _ = self.0.on_change.set(Box::new(callback));
+    }
+
+    /// Rises when a master has restarted, has been replaced or has joined a cluster, before any client's command is sent to the new server.
+    #[inline]
+    pub fn change_count(&self) -> u64 {
+        self.0.change_count.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn record_change(&self) {
+        self.0.record_change();
+    }
+
+    #[inline]
+    pub fn scripts(&self) -> &Arc<ScriptTable> {
+        &self.0.scripts
+    }
+
+    pub(crate) fn contains(&self, address: &Address) -> bool {
+        self.0.servers.lock().iter().any(|(known, _)| known == address)
     }
 
     /// The server at `address`, which is registered on first use.
@@ -204,6 +240,10 @@ impl ServerHealth {
             let previous = observed.replace((run_id.into(), Instant::now()));
             self.has_unreported_restart.fetch_or(previous.is_some(), Ordering::Relaxed);
             self.run_count.fetch_add(1, Ordering::AcqRel);
+            // The mutex keeps other workers' new links from opening meanwhile.
+            if previous.is_some() && !self.is_former.load(Ordering::Relaxed) {
+                self.registry.record_change();
+            }
             self.server_changed.notify_waiters();
         }
         self.run_number()

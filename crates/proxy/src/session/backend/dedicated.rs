@@ -297,6 +297,9 @@ impl DedicatedBackend {
         }
         if self.state.has_no_pending() {
             self.event_subscriptions.confirm();
+            if !self.state.is_multi && self.streamed_command.is_none() {
+                self.link.settle_text_calls(std::mem::take(&mut self.state.worst_outcome));
+            }
         }
         Ok(true)
     }
@@ -342,7 +345,7 @@ impl DedicatedBackend {
     }
 
     pub fn send(&mut self, command: &[u8], expected: ExpectedReply) {
-        self.link.queue_request(command);
+        self.link.queue_command(command);
         self.expect_reply(expected);
     }
 
@@ -464,7 +467,7 @@ impl DedicatedBackend {
                 None => {}
             }
         }
-        self.link.queue_request(command);
+        self.link.queue_command(command);
         self.is_client_caching_pending = is_client_caching(&argv);
         match effect {
             ConnectionEffect::Multi if self.queued_writes().is_none() => {

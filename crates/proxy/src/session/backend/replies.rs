@@ -107,8 +107,11 @@ impl ReplyReader {
                     stream.write(&bytes[from..at]);
                     return Err(Disconnected);
                 }
-                let stateless =
-                    if may_be_demoted { 0 } else { self.consume_stateless_replies(rest, &mut link.scanner, state)? };
+                let stateless = if may_be_demoted || link.has_text_calls() {
+                    0
+                } else {
+                    self.consume_stateless_replies(rest, &mut link.scanner, state)?
+                };
                 if stateless > 0 {
                     at += stateless;
                     continue;

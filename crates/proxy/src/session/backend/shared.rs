@@ -19,11 +19,24 @@ use lockgate_upstream::links::{LinkAvailability, NoLinkError, ServerLinks};
 /// Puts a command on a shared link. It enters the client's output.
 pub type SendCommand<'a> = dyn FnMut(&Rc<Link>, &Rc<ClientOutput>) + 'a;
 
+/// The master that got a client's last command. In a cluster, it stands for all masters.
+#[derive(Clone)]
+pub struct UsedMaster {
+    links: Rc<ServerLinks>,
+    server_changes: u64,
+}
+
+impl UsedMaster {
+    /// Whether the upstream may have lost that command since.
+    pub fn has_changed(&self) -> bool {
+        self.links.is_former() || self.links.server_changes() != self.server_changes
+    }
+}
+
 /// Tracks which of the shared upstream links carries a session's commands.
 pub struct SharedLinks {
     master: Rc<ServerLinks>,
-    /// The master that got the client's last command.
-    pub used_master: Option<Rc<ServerLinks>>,
+    pub used_master: Option<UsedMaster>,
     pool: Rc<LinkPool>,
     /// The group of links in use (for data, scripts or locks). It changes only when no replies are pending.
     pub lane: Lane,
@@ -73,8 +86,10 @@ impl SharedLinks {
 
     #[inline]
     pub fn mark_master_used(&mut self) {
-        if !self.used_master.as_ref().is_some_and(|used| Rc::ptr_eq(used, &self.master)) {
-            self.used_master = Some(self.master.clone());
+        let server_changes = self.master.server_changes();
+        match &mut self.used_master {
+            Some(used) if Rc::ptr_eq(&used.links, &self.master) => used.server_changes = server_changes,
+            used => *used = Some(UsedMaster { links: self.master.clone(), server_changes }),
         }
     }
 

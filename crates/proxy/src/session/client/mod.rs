@@ -3,6 +3,7 @@
 mod input;
 mod maint_notifications;
 mod output;
+mod server_state;
 mod topology;
 mod withheld_reply;
 
@@ -15,6 +16,8 @@ use std::task::{Context, Poll, Waker};
 pub use self::input::ClientInput;
 use self::maint_notifications::MaintNotifications;
 pub use self::output::{BIG_REPLY_BYTES, ClientOutput, DelayedOutput, Position, ReplySlot, ReplyStream};
+pub use self::server_state::Prerequisite;
+use self::server_state::SentScripts;
 pub use self::topology::SentinelSubscriber;
 pub use self::withheld_reply::WithheldReply;
 use super::error::Disconnected;
@@ -42,6 +45,7 @@ pub struct Client {
     async_calls: OnceCell<Rc<AsyncCalls>>,
     /// On a cluster, the slots that the client has written since its last satisfied `WAIT`.
     pub written_slots: Option<Rc<RefCell<UnreplicatedWrites>>>,
+    sent_scripts: SentScripts,
     /// It has been given a slot map, or has sent a command that only cluster clients use.
     pub follows_moved: Cell<bool>,
     /// The version of the directory up to which its slot map is known to name no node that stops.
@@ -69,6 +73,7 @@ impl Client {
             output,
             keepalives: KeepaliveLocks::default(),
             async_calls: OnceCell::new(),
+            sent_scripts: SentScripts::default(),
             follows_moved: Cell::new(false),
             slot_map_version: Cell::new(0),
             topology_reader: Cell::default(),

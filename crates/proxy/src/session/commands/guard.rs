@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::task::{Poll, ready};
 
+use super::meet_prerequisite;
 use crate::session::{Connection, SerialError, SerialResult};
 use crate::wire::{
     BUFFERED_REQUEST_MAX_BYTES, DISCARD_COMMAND, EXEC_COMMAND, MULTI_COMMAND, as_byte_slices, command_handling,
@@ -21,6 +22,7 @@ use lockgate_resp::protocol::frame::{self, Value};
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 use lockgate_store::{StoreError, companion};
 use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::client_scripts::CallOutcome;
 use lockgate_upstream::connect::Identity;
 use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::link::dedicated::DedicatedLink;
@@ -62,6 +64,8 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs, lock_li
         return Err(SerialError::reply(message));
     }
     let entry = guard.guarded_command.first().and_then(|name| table.find(name));
+    let command = encoded(&as_byte_slices(&guard.guarded_command));
+    meet_prerequisite(conn, guard.guarded_command.first().map_or(&[], Vec::as_slice), &command).await?;
     let mut key = conn.key().clone();
     // Only a script needs the mirror user (the upstream copy of the client's user). Lockgate has already authorized other commands.
     let is_mirrored = conn.auth.uses_mirror_user() && entry.is_some_and(|entry| entry.handling == Handling::Script);
@@ -83,6 +87,7 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs, lock_li
             link,
             epoch,
             lock_link,
+            command: &command,
             hold_guard_keys: hold_guard_keys.take().filter(|_| !is_mirrored),
             reply_buffer: Vec::new(),
             is_link_reusable: false,
@@ -117,6 +122,7 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs, lock_li
 struct LockGuardAttempt<'a> {
     link: DedicatedLink,
     lock_link: &'a LinkCaller,
+    command: &'a [u8],
     /// The keys that change when the shared or counted hold ends. An attempt finds them, and the next watches them in place of the lock.
     hold_guard_keys: Option<[Vec<u8>; 2]>,
     /// The master's open epoch before the attempt.
@@ -169,12 +175,13 @@ impl LockGuardAttempt<'_> {
             return Ok(());
         }
         let write = conn.worker().lock_service().begin_guarded_write(&conn.worker().router, conn.key().db, &guard.key);
-        self.link.queue_request(&encoded(&as_byte_slices(&guard.guarded_command)));
+        self.link.queue_command(self.command);
         self.link.queue_request(EXEC_COMMAND);
         self.was_command_sent = true;
         let queued = self.read_frame(conn).await?;
         let exec_reply = self.read_exec_failure(conn).await?;
         if exec_reply.is_none() {
+            self.link.settle_text_calls(CallOutcome::Ran);
             if let Some(write) = write
                 && let Err(error) = conn.while_connected(write.confirm()).await.map_err(|_| GuardError::Disconnected)?
             {

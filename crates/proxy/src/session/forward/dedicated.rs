@@ -18,6 +18,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_engine::{Observation, WriteCommand, WritePlan};
 use lockgate_resp::commands::{Handling, LocalCommand};
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
+use lockgate_upstream::client_scripts::ScriptCommand;
 use lockgate_upstream::link::BACKLOG_MAX_BYTES;
 
 /// Forwards one chunk of a client's input on its dedicated link.
@@ -176,16 +177,19 @@ impl DedicatedForwarder<'_> {
     /// Handles the incomplete command in `rest`, which is streamed if it is big.
     fn stream_partial_command(&mut self, rest: &mut &[u8]) -> ForwardResult {
         let is_buffering = |pass: &Self| pass.backend.streamed_command.is_none() && !pass.big_request_acl.is_denied();
-        if is_buffering(self) && rest.len() > BIG_REQUEST_BYTES {
+        let is_first_part = is_buffering(self);
+        if is_first_part && rest.len() > BIG_REQUEST_BYTES {
             self.try_start_streaming(rest);
         }
         if is_buffering(self) {
             return check_buffer_limit(rest);
         }
         self.reject_streamed_lock_keys(rest)?;
-        // A denied command is read and discarded.
-        if !self.big_request_acl.is_denied() {
-            self.backend.link.queue_request(rest);
+        match () {
+            // A denied command is read and discarded.
+            () if self.big_request_acl.is_denied() => {}
+            () if is_first_part => self.backend.link.queue_command(rest),
+            () => self.backend.link.queue_request(rest),
         }
         self.scanner.mark_forwarded(std::mem::take(rest).len());
         Ok(())
@@ -193,13 +197,15 @@ impl DedicatedForwarder<'_> {
 
     /// Starts to stream the big command that begins with `bytes`, or denies it. Does nothing if the decision needs the whole command.
     fn try_start_streaming(&mut self, bytes: &[u8]) {
-        let ForwardContext { auth, table, lock_filter, authorizer, .. } = self.context;
+        let ForwardContext { client, auth, table, lock_filter, authorizer, .. } = self.context;
         let name = self.scanner.pending_name_range().and_then(|range| bytes.get(range)).unwrap_or_default();
         let count = self.scanner.pending_arg_count();
         let may_be_intercepted = self.may_be_answered_locally() && lock_filter.may_intercept(table, name, count, bytes);
+        let needs_whole_command =
+            || ScriptCommand::awaits_text(bytes) || !client.check_server_state(auth, name, bytes).is_met();
         // Keep buffering a possible lock command: the `NX` of a `SET` arrives only after the value.
         if bytes.len() <= BUFFERED_REQUEST_MAX_BYTES
-            && (may_be_intercepted || lock_filter.may_need_quorum(table, name, bytes))
+            && (may_be_intercepted || lock_filter.may_need_quorum(table, name, bytes) || needs_whole_command())
         {
             return;
         }
@@ -209,15 +215,14 @@ impl DedicatedForwarder<'_> {
             && let Some(permit) = self.big_request_acl.authorize(authorizer, bytes, count, db)
         {
             self.backend.streamed_command = Some((plan, permit));
-            let sender =
-                Sender { client: self.context.client, auth, filter: lock_filter, dedicated: Some(self.backend) };
+            let sender = Sender { client, auth, filter: lock_filter, dedicated: Some(self.backend) };
             match (self.locks.plan_write(&sender, table.find(name), bytes, count), self.backend.queued_writes()) {
                 (WritePlan::Observe(observation), Some(queued)) => queued.add(*observation, 0),
                 (WritePlan::Observe(observation), None) => self.backend.streamed_write = Some(observation),
                 _ => {}
             }
             self.backend.may_stream_reserved_key = may_stream_reserved_key(table, name, bytes);
-            self.context.client.written_slots.iter().for_each(|slots| slots.borrow_mut().new_slots.add_all());
+            client.written_slots.iter().for_each(|slots| slots.borrow_mut().new_slots.add_all());
             *self.lock_key_scanner =
                 lock_filter.quorum_rules().and_then(|_| StreamedKeyScanner::new(table, name)).map(Box::new);
         }
@@ -302,6 +307,7 @@ impl DedicatedForwarder<'_> {
         let (name, state) = (&command[frame.name_range.clone()], &self.backend.state);
         let needs_recheck = || name.eq_ignore_ascii_case(b"exec") && self.backend.has_stale_transaction();
         if frame.has_reserved_arg
+            || !self.context.client.check_server_state(self.context.auth, name, command).is_met()
             || self.context.client.worker.shared.unsent_subscriptions.must_wait(command)
             || (self.context.client.is_redirected() && !state.is_multi)
             || (authorizer.uses_local_users() && (name.eq_ignore_ascii_case(b"acl") || needs_recheck()))

@@ -14,6 +14,7 @@ use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::skips_auth_check;
 use crate::session::backend::CommandKind;
+use crate::session::client::Prerequisite;
 use crate::session::commands::limits_for_discovery;
 use crate::session::locks::{PipelineOutcome, Route, Sender, SetNxMatch, send_observed};
 use crate::session::{Client, ClientOutput, LockClient, SessionAuth, SharedLinks};
@@ -26,6 +27,9 @@ use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
 use lockgate_upstream::link::{BACKLOG_MAX_BYTES, Link};
 use lockgate_upstream::links::pools::Lane;
 use lockgate_upstream::transport::budget::yield_to_other_tasks;
+
+/// Limits the scripts' texts that a link may add to one span. The link's backlog is checked only between spans.
+const SPAN_TEXTS_MAX_BYTES: usize = 16 * BACKLOG_MAX_BYTES;
 
 /// Consecutive complete commands, `bytes[start..end]`, that are sent in one piece.
 struct CommandSpan<'a> {
@@ -150,8 +154,14 @@ impl SharedForwarder<'_> {
                     continue;
                 }
             };
-            self.context.client.record_writes(command, &frame);
-            let entry = table.find(&command[frame.name_range.clone()]);
+            let name = &command[frame.name_range.clone()];
+            match client.check_server_state(auth, name, command) {
+                Prerequisite::None { text_bytes: 0 } => {}
+                Prerequisite::None { text_bytes } => room = room.min((SPAN_TEXTS_MAX_BYTES / text_bytes) as u64),
+                _ => break Err(Interruption::SerialCommand(frame.into_frame(), None).into()),
+            }
+            client.record_writes(command, &frame);
+            let entry = table.find(name);
             match lock_filter.route(entry, command, &frame) {
                 Route::Other(handling @ (Handling::Shared | Handling::Script)) if is_canonical => {
                     if handling == Handling::Script && !self.try_use_script_lane() {

@@ -52,12 +52,15 @@ impl<'a> WholeTransaction<'a> {
         }
     }
 
-    /// Plans its writes like those of any command. Returns `None` if one concerns a lock, whose keys have to be read around `EXEC`.
+    /// Plans its writes like those of any command. Returns `None` if one has to run serially, or concerns a lock, whose keys have to be
+    /// read around `EXEC`.
     pub fn plan(&self, context: &ForwardContext<'_>, locks: &mut LockClient) -> Option<Transaction<'a>> {
         let ForwardContext { client, auth, lock_filter: filter, .. } = *context;
         let sender = Sender { client, auth, filter, dedicated: None };
         for (entry, command, frame) in &self.queued {
-            if !locks.is_queued_data(&sender, entry, command, frame.arg_count) {
+            if !client.check_server_state(auth, entry.name.as_bytes(), command).is_met()
+                || !locks.is_queued_data(&sender, entry, command, frame.arg_count)
+            {
                 return None;
             }
             client.record_writes(command, frame);

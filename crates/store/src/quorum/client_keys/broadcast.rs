@@ -4,7 +4,6 @@ use std::cell::Cell;
 
 use futures_util::stream::StreamExt;
 
-use super::script_cache::ScriptCache;
 use super::state::conditional_delete_request;
 use crate::companion::turn_key;
 use crate::error::{BoxedResult, StoreError};
@@ -27,12 +26,13 @@ pub struct BroadcastPlan {
     pub(super) ignored: Vec<usize>,
     /// For each key, the digest of its holder's value, or nothing.
     pub(super) held_digests: Vec<Vec<u8>>,
+    /// The command with its script's text in place of the digest. A client does not hear that a minority of the masters has lost the script.
+    pub with_text: Option<Vec<u8>>,
 }
 
 /// Runs `command` on every master and returns the majority's raw reply.
 pub(super) fn broadcast_command<'a>(
     quorum: QuorumCaller,
-    scripts: &'a ScriptCache,
     keys: &'a [LockKey],
     command: &'a [u8],
     plan: &'a BroadcastPlan,
@@ -44,8 +44,9 @@ pub(super) fn broadcast_command<'a>(
         let conditional = conditional_delete_request(command, keys, &plan.held_digests);
         // While a master may have lost a lock, a value on a minority can be what is left of it.
         let tokens = if plan.ignored.is_empty() { script_tokens(command) } else { Vec::new() };
-        let (eval_request, command, ignored) =
-            (scripts.cache_or_expand_evalsha(command), command.to_vec(), plan.ignored.clone());
+        let eval_request = plan.with_text.clone();
+        let command = command.to_vec();
+        let ignored = plan.ignored.clone();
         let mut pending = quorum.masters.send(ALL_MASTERS, async move |index, master| {
             // On a pipelined connection, the client's next command could overtake a retry after `NOSCRIPT`. So send `EVAL` at once.
             let text_first = eval_request.as_ref().filter(|_| master.pipeline_position().is_some());

@@ -11,7 +11,6 @@ mod locate;
 mod plan;
 mod replicate;
 mod route;
-mod script_cache;
 mod state;
 
 pub use broadcast::BroadcastPlan;
@@ -30,11 +29,9 @@ use crate::script::source::sha1_hex;
 use futures_util::future::LocalBoxFuture;
 use locate::{QuorumRouter, StalledMasters};
 use lockgate_core::domain::{Db, LockKey};
-use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse, uses_undeclared_keys};
-use lockgate_resp::protocol::args::args;
+use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 use lockgate_upstream::call::caller::LinkCaller;
 use plan::KeyLocation;
-use script_cache::ScriptCache;
 
 /// Connections to all masters as two users, either of which may be permitted to run Lockgate's key lookups.
 #[derive(Clone)]
@@ -48,13 +45,12 @@ pub struct MasterCallers {
 /// Runs ordinary Redis commands, such as `DEL` or `EVAL`, on lock keys that are stored on a quorum of masters.
 pub struct QuorumCommands {
     quorum: Arc<Quorum>,
-    script_cache: ScriptCache,
     stalled_masters: Arc<StalledMasters>,
 }
 
 impl QuorumCommands {
     pub(crate) fn new(quorum: Arc<Quorum>) -> QuorumCommands {
-        QuorumCommands { quorum, script_cache: ScriptCache::default(), stalled_masters: Arc::default() }
+        QuorumCommands { quorum, stalled_masters: Arc::default() }
     }
 
     fn router(&self, service: &[LinkCaller], client: &[LinkCaller]) -> QuorumRouter<'_> {
@@ -88,14 +84,7 @@ impl QuorumCommands {
     ) -> BoxedResult<'a, Vec<u8>> {
         Box::pin(async move {
             let Some(masters) = caller.quorum_callers() else { return Ok(caller.call(command.to_vec()).await?) };
-            broadcast::broadcast_command(
-                QuorumCaller::new(&self.quorum, masters),
-                &self.script_cache,
-                keys,
-                command,
-                plan,
-            )
-            .await
+            broadcast::broadcast_command(QuorumCaller::new(&self.quorum, masters), keys, command, plan).await
         })
     }
 
@@ -154,13 +143,5 @@ impl QuorumCommands {
         db: Db,
     ) -> LocalBoxFuture<'a, Vec<VoteEligibility>> {
         Box::pin(async move { self.router(masters, &[]).check_vote_eligibility(db).await })
-    }
-
-    /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
-    pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
-        let eval_request = self.script_cache.cache_or_expand_evalsha(command);
-        let mut argv = args(eval_request.as_deref().unwrap_or(command));
-        argv.next().is_some_and(|name| name.eq_ignore_ascii_case(b"eval"))
-            && argv.next().is_some_and(uses_undeclared_keys)
     }
 }

@@ -48,7 +48,7 @@ impl QuorumRouter<'_> {
                 RoutePlan::AllMasters => {
                     let ignored = self.masters_to_ignore(keys, key_usage.access, &key_locations).await?;
                     let held_digests = key_locations.iter().map(KeyLocation::held_digest).collect();
-                    return Ok(CommandRoute::AllMasters(BroadcastPlan { ignored, held_digests }));
+                    return Ok(CommandRoute::AllMasters(BroadcastPlan { ignored, held_digests, with_text: None }));
                 }
                 RoutePlan::Replicated => {
                     // Fail early if too few masters can vote to grant a lock. A script may only read, so it is checked after it has run.

@@ -161,7 +161,7 @@ impl TransactionRunner<'_> {
         let nil: &[u8] = if self.key.resp == Resp::V3 { b"_\r\n" } else { b"*-1\r\n" };
         let is_cancelled_exec = |command: &TransactionCommand| is_watch_lost && command.name == b"exec";
         for command in commands {
-            node_link.queue_request(match command {
+            node_link.queue_command(match command {
                 command if command.rejection_error.is_some() => ABORT_TRANSACTION_COMMAND,
                 command if is_cancelled_exec(command) => DISCARD_COMMAND,
                 command => &command.encoded,
@@ -242,7 +242,7 @@ impl TransactionRunner<'_> {
         if node_link.request(MULTI_COMMAND).await?.starts_with(b"-") {
             return Err(CommandError::Closed);
         }
-        self.state.queued_commands.iter().for_each(|command| node_link.queue_request(command));
+        self.state.queued_commands.iter().for_each(|command| node_link.queue_command(command));
         for _ in 0..self.state.queued_commands.len() {
             let error = node_link.stream_next_reply(&mut |_, _| ()).await?;
             if let Some(redirect) = error.and_then(|line| Redirect::parse(&line, &node.address)) {

@@ -24,6 +24,7 @@ pub use self::transaction::QueuedLockSnapshots;
 use self::transaction::{ExecReplyProgress, TransactionQueue};
 use crate::clients::ConnectionStatus;
 use lockgate_core::domain::Resp;
+use lockgate_upstream::client_scripts::CallOutcome;
 use lockgate_upstream::connect::Identity;
 
 /// Matches the frames of one dedicated link with the commands that were sent on it.
@@ -42,6 +43,8 @@ pub struct ConnectionState {
     hide_next_monitor_line: bool,
     /// Whether the `WAIT` that was just answered got the replicas that it asked for.
     pub is_wait_satisfied: Option<bool>,
+    /// Of the inspected replies. If all commands have run, the server has the scripts that the link has sent for them.
+    pub worst_outcome: CallOutcome,
 }
 
 impl ConnectionState {

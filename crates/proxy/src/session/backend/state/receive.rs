@@ -11,6 +11,7 @@ use super::transaction::{ExecReplyProgress, TransactionQueue};
 use crate::wire::{OK_REPLY, is_error};
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::reply::ReplySummary;
+use lockgate_upstream::client_scripts::CallOutcome;
 
 impl ConnectionState {
     /// After this many bytes of a frame, its first word is known.
@@ -156,6 +157,9 @@ impl ConnectionState {
     pub fn on_exec_header(&mut self, elements: Option<u64>) {
         let transaction = std::mem::take(&mut self.transaction);
         self.end_transaction();
+        if elements.is_none() {
+            self.record_outcome(CallOutcome::Failed);
+        }
         let Some(remaining_elements @ 1..) = elements else { return drop(self.pop_pending_reply()) };
         let was_header_sent = self.modes.replies_enabled();
         self.exec_progress =
@@ -265,8 +269,17 @@ impl ConnectionState {
         }
     }
 
+    fn record_outcome(&mut self, outcome: CallOutcome) {
+        self.worst_outcome = self.worst_outcome.max(outcome);
+    }
+
     fn on_reply(&mut self, head: &ReplySummary) -> FrameEndAction {
         let is_error = is_error(&[head.type_byte]);
+        if is_error {
+            self.record_outcome(CallOutcome::of_error(&head.text_prefix));
+        } else if self.is_multi && head.is_nil {
+            self.record_outcome(CallOutcome::Failed);
+        }
         if self.is_multi && is_error && !is_non_aborting_error(&head.text_prefix) {
             self.transaction.is_aborted = true;
         }

@@ -20,10 +20,11 @@ use crate::session::{Connection, Disconnected, SerialResult};
 use crate::wire::{EXEC_COMMAND, MULTI_COMMAND, error_reply, error_text, with_crlf_endings};
 use lockgate_core::domain::LockKey;
 use lockgate_engine::LockError;
-use lockgate_resp::commands::lock_writes::KeyAccess;
+use lockgate_resp::commands::lock_writes::{KeyAccess, uses_undeclared_keys};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::quorum::{BroadcastPlan, CommandRoute, MasterCallers, key_snapshot_request, split_exec_reply};
 use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::client_scripts::{CallForm, CallOutcome, ScriptCommand};
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::link::dedicated::DedicatedLink;
 use lockgate_upstream::links::ServerLinks;
@@ -132,7 +133,10 @@ async fn run_on_quorum(
     // A tracking client must read from the data master, because no other master can send it invalidations.
     let is_tracked =
         !usage.access.is_write() && conn.dedicated().is_some_and(|dedicated| dedicated.modes().is_tracking);
-    usage.needs_data_master |= is_tracked || lock_service.quorum_writes().script_uses_undeclared_keys(&request);
+    let with_text = conn.worker().shared.servers.scripts().with_text(&request);
+    let script = ScriptCommand::parse(with_text.as_ref().unwrap_or(&request));
+    usage.needs_data_master |= is_tracked
+        || matches!(script, Some(ScriptCommand::Eval(CallForm::ReadWrite, text)) if uses_undeclared_keys(text));
     Ok(
         match conn
             .while_connected(lock_service.quorum_writes().route_command(&masters, &keys, usage))
@@ -149,7 +153,8 @@ async fn run_on_quorum(
                     .await?;
                 Some(reply.map_err(|error| LockError::unavailable(error, CommandOutcome::TryAgain).into()))
             }
-            Ok(CommandRoute::AllMasters(plan)) => {
+            Ok(CommandRoute::AllMasters(mut plan)) => {
+                plan.with_text = with_text;
                 let reply = run_on_all_masters(conn, &keys, &request, &plan).await?;
                 if usage.access > KeyAccess::Update {
                     tokio::task::spawn_local(async move {
@@ -222,6 +227,7 @@ async fn run_with_lock_snapshots(
         LockError::unavailable(format_args!("the link to the first master broke: {error}"), CommandOutcome::MaybeRun)
     })?;
     if reply.is_ok() {
+        link.settle_text_calls(CallOutcome::Ran);
         links.dedicated.put_back(link);
     }
     reply
@@ -232,7 +238,7 @@ async fn run_transaction(link: &mut DedicatedLink, commands: &[&[u8]]) -> std::i
     if let Some(line) = error_text(&link.request(MULTI_COMMAND).await?) {
         return Ok(Err(QuorumError::Upstream(line)));
     }
-    commands.iter().for_each(|command| link.queue_request(command));
+    commands.iter().for_each(|command| link.queue_command(command));
     link.queue_request(EXEC_COMMAND);
     let (mut refusal, mut reply) = (None, Vec::new());
     for _ in 0..=commands.len() {
