@@ -26,7 +26,7 @@ pub(crate) use self::auth::ClientCertificate;
 use self::auth::{
     SessionAuth, check_auth_required, enforce_protected_mode, switch_to_dedicated_link, sync_upstream_identity,
 };
-use self::backend::{Backend, DedicatedBackend, SharedLinks};
+use self::backend::{Backend, CallOrder, DedicatedBackend, SharedLinks};
 use self::client::{Client, ClientInput, ClientOutput};
 use self::connection::Connection;
 use self::error::{Disconnected, SerialError, SerialResult};
@@ -142,7 +142,8 @@ impl Session {
         let conn = &mut self.conn;
         // Whatever follows may use the dedicated link, and must not overtake the commands that were diverted from it.
         // Nor may it overtake a lock script that has to be sent again.
-        if (conn.dedicated().is_some() && conn.client.output.pending_replies() > 0) || self.locks.has_calls_in_flight()
+        if (conn.dedicated().is_some() && conn.client.output.pending_replies() > 0)
+            || conn.client.call_order().is_some_and(CallOrder::has_calls_in_flight)
         {
             Box::pin(conn.drain_replies()).await?;
         }
@@ -193,7 +194,7 @@ impl Session {
     /// Forwards commands and replies until the session has to handle something else.
     fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<Interruption, Disconnected>> {
         self.locks.poll(cx);
-        if let Some(call) = self.locks.take_waiting_call() {
+        if let Some(call) = self.conn.client.call_order().and_then(CallOrder::take_waiting_call) {
             return Poll::Ready(Ok(Interruption::WaitingCall(call)));
         }
         let conn = &mut self.conn;

@@ -10,8 +10,8 @@ use super::auth::{
     AccountOutcome, UNAUTHENTICATED_LIMITS, authorize_reserved, check_auth_required, forward_stateless,
     forward_stateless_with, handle_account_command, run_auth, run_hello, run_reset, run_select,
 };
-use super::backend::{CommandKind, SendCommand, is_write_command};
-use super::client::{ClientOutput, DelayedOutput, Prerequisite};
+use super::backend::{Admission, CommandKind, SendCommand, Ticket, is_write_command};
+use super::client::{DelayedOutput, Prerequisite};
 use super::commands::{
     RESERVED_CHANNEL_ERROR, answer_sentinel_discovery, forward_serially_on_dedicated, handle_address_command,
     meet_prerequisite, record_cluster_command, record_library, redirect_cluster_client, reveals_server_addresses,
@@ -37,8 +37,7 @@ use lockgate_resp::protocol::inline;
 use lockgate_resp::protocol::request::RequestFrame;
 use lockgate_upstream::cluster::slot_of_command;
 use lockgate_upstream::connect::Identity;
-use lockgate_upstream::link::{Link, ReplySink};
-use lockgate_upstream::links::pools::Lane;
+use lockgate_upstream::link::ReplySink;
 
 /// A command for tests that makes the session panic. With arguments, it gets a reply for each but the first.
 #[cfg(feature = "testing")]
@@ -171,11 +170,12 @@ async fn route_serial_command(
     }
     let (worker, caller) = (conn.worker().clone(), (conn.info().id, conn.key().db));
     // Shadow mode observes replies only on shared links.
-    let send = &mut |link: &Rc<Link>, output: &Rc<ClientOutput>| match &set_nx {
+    let send = &mut |ticket: Ticket<'_>| match &set_nx {
         Some(found) if found.is_shadow_mode => {
-            link.send(command, &shadow_mode_sink((&worker, output), caller, found.rule, &found.args), 1)
+            let (link, run) = ticket.begin_run();
+            link.send(command, &shadow_mode_sink((&worker, run), caller, found.rule, &found.args), 1)
         }
-        _ => output.forward(link, command, 1),
+        _ => ticket.forward(command, 1),
     };
     forward(conn, locks, serial, send).await
 }
@@ -196,7 +196,7 @@ async fn forward_observed(
     command: SerialCommand<'_>,
     mut observation: Box<Observation>,
 ) -> SerialResult {
-    let send_unchanged = &mut |link: &Rc<Link>, output: &Rc<ClientOutput>| output.forward(link, command.bytes, 1);
+    let send_unchanged = &mut |ticket: Ticket<'_>| ticket.forward(command.bytes, 1);
     if let Some(queued) = conn.dedicated_mut().and_then(DedicatedBackend::queued_writes) {
         queued.add(*observation, command.bytes.len());
         return forward(conn, locks, command, send_unchanged).await;
@@ -216,8 +216,9 @@ async fn forward_observed(
     let is_observed = locks.wait_for_recovery(conn, &mut observation).await?;
     let command = SerialCommand { kind: CommandKind::of(&observation), ..command };
     if !is_observed {
-        let send_admitted = &mut |link: &Rc<Link>, output: &Rc<ClientOutput>| {
-            link.send_admitted(command.bytes, &(Rc::new(output.begin_run()) as Rc<dyn ReplySink>));
+        let send_admitted = &mut |ticket: Ticket<'_>| {
+            let (link, run) = ticket.begin_run();
+            link.send_admitted(command.bytes, &(Rc::new(run) as Rc<dyn ReplySink>));
         };
         let is_admitted_read = observation.is_read() && observation.is_admitted();
         return forward(conn, locks, command, if is_admitted_read { send_admitted } else { send_unchanged }).await;
@@ -232,8 +233,10 @@ async fn forward_observed(
     }
     let callers = locks.callers(&conn.client, &conn.auth).clone();
     let mut observation = Some(observation);
-    let send = &mut |link: &Rc<Link>, output: &Rc<ClientOutput>| {
-        observation.take().into_iter().for_each(|one| send_observed(*one, command.bytes, &callers, link, output));
+    let send = &mut |ticket: Ticket<'_>| {
+        if let Some(observation) = observation.take() {
+            send_observed(*observation, command.bytes, &callers, ticket);
+        }
     };
     forward(conn, locks, command, send).await?;
     // A command that needs a link of its own has not been sent between its reads.
@@ -286,7 +289,7 @@ async fn exec_observed(conn: &mut Connection, locks: &mut LockClient, command: S
             observations.push(observation);
         }
     }
-    let send = &mut |link: &Rc<Link>, output: &Rc<ClientOutput>| output.forward(link, command.bytes, 1);
+    let send = &mut |ticket: Ticket<'_>| ticket.forward(command.bytes, 1);
     read_around(conn, observations, async |conn| forward(conn, locks, command, send).await).await
 }
 
@@ -408,7 +411,8 @@ async fn run_on_shared_link(
         Handling::Script => {
             conn.drain_replies().await?;
             if let Backend::Shared(links) = &mut conn.backend {
-                links.switch_lane(Lane::Scripts);
+                let lane = Admission::new(links, &conn.client).poll_script_lane();
+                assert!(lane.is_ready(), "no replies are pending");
             }
         }
         _ => {}

@@ -63,8 +63,7 @@ async fn query_auth_required(conn: &mut Connection) -> SerialResult {
 
 /// Forwards a stateless command unchanged on the current link.
 pub async fn forward_stateless(conn: &mut Connection, command: &[u8]) -> SerialResult {
-    forward_stateless_with(conn, (command, CommandKind::Data), &mut |link, output| output.forward(link, command, 1))
-        .await
+    forward_stateless_with(conn, (command, CommandKind::Data), &mut |ticket| ticket.forward(command, 1)).await
 }
 
 /// Like [`forward_stateless`]. On a shared link, `send` is called once to send it.

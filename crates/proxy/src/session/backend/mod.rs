@@ -2,7 +2,6 @@
 
 mod acl_recheck;
 mod dedicated;
-mod effect_order;
 mod invalidations;
 mod pattern_message;
 mod plan;
@@ -15,9 +14,11 @@ pub use self::acl_recheck::AclRecheckState;
 pub use self::dedicated::{
     DedicatedBackend, EXEC_MARKER_COMMAND, FAILING_COMMAND, ForwardOutcome, NOOP_WRITE, is_write_command,
 };
-pub use self::effect_order::CommandKind;
 pub use self::plan::plan_dedicated_command;
-pub use self::shared::{SendCommand, SharedLinks};
+pub use self::shared::{
+    Admission, CallOrder, CallTicket, CommandKind, NewCall, SendCommand, SharedLinks, Ticket, Turn, WaitMode,
+    WaitingCall,
+};
 pub use self::state::{
     CommandEffect, ConnectionState, ExpectedReply, QueuedLockSnapshots, ReplyMode, SessionChange, StateChange,
 };

@@ -3,6 +3,7 @@
 mod input;
 mod maint_notifications;
 mod output;
+mod sent_scripts;
 mod server_state;
 mod topology;
 mod withheld_reply;
@@ -15,11 +16,12 @@ use std::task::{Context, Poll, Waker};
 
 pub use self::input::ClientInput;
 use self::maint_notifications::MaintNotifications;
-pub use self::output::{BIG_REPLY_BYTES, ClientOutput, DelayedOutput, Position, ReplySlot, ReplyStream};
+pub use self::output::{BIG_REPLY_BYTES, ClientOutput, DelayedOutput, Position, ReplyRun, ReplySlot, ReplyStream};
+use self::sent_scripts::SentScripts;
 pub use self::server_state::Prerequisite;
-use self::server_state::SentScripts;
 pub use self::topology::SentinelSubscriber;
 pub use self::withheld_reply::WithheldReply;
+use super::backend::CallOrder;
 use super::error::Disconnected;
 use crate::clients::{ClientInfo, ClientOutputBuffer, ClientRegistration};
 use crate::discovery::ClientRoute;
@@ -43,6 +45,8 @@ pub struct Client {
     pub keepalives: KeepaliveLocks,
     /// Set once the client has used `ASYNC` or `LOCK.POLL`.
     async_calls: OnceCell<Rc<AsyncCalls>>,
+    /// Set once the client has made a pipelined lock call.
+    call_order: OnceCell<Rc<CallOrder>>,
     /// On a cluster, the slots that the client has written since its last satisfied `WAIT`.
     pub written_slots: Option<Rc<RefCell<UnreplicatedWrites>>>,
     sent_scripts: SentScripts,
@@ -73,6 +77,7 @@ impl Client {
             output,
             keepalives: KeepaliveLocks::default(),
             async_calls: OnceCell::new(),
+            call_order: OnceCell::new(),
             sent_scripts: SentScripts::default(),
             follows_moved: Cell::new(false),
             slot_map_version: Cell::new(0),
@@ -93,6 +98,26 @@ impl Client {
 
     pub fn info(&self) -> &Arc<ClientInfo> {
         &self.registration.client_info
+    }
+
+    #[inline]
+    pub fn call_order(&self) -> Option<&CallOrder> {
+        self.call_order.get().map(Rc::as_ref)
+    }
+
+    #[inline]
+    pub fn start_call_order(&self) -> &Rc<CallOrder> {
+        self.call_order.get_or_init(Rc::default)
+    }
+
+    /// Whether the latest lock call blocks. Only another blocking acquire may then be started.
+    #[inline]
+    pub fn is_blocking(&self) -> bool {
+        self.call_order().is_some_and(CallOrder::is_blocking)
+    }
+
+    pub fn wake_when_unblocked(&self) {
+        self.call_order().inspect(|calls| _ = calls.check_unblocked());
     }
 
     pub fn async_calls(&self) -> Option<&Rc<AsyncCalls>> {

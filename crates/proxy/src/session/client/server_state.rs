@@ -3,17 +3,12 @@
 //! Links send the text of a script to a server that lacks it. Where they cannot, and for all the rest, the connection ends with the server, as
 //! one to Redis does. The client then sets its state up again.
 
-use std::cell::{Cell, RefCell};
-
 use super::Client;
+use super::sent_scripts::SentScript;
 use crate::session::SessionAuth;
-use lockgate_core::domain::FastMap;
 use lockgate_resp::protocol::args::{args, is_one_of};
 use lockgate_upstream::client_scripts::{CallForm, Digest, KeptScript, ScriptCommand};
 use lockgate_upstream::link::scripts::CommandPermission;
-
-/// A connection remembers the first scripts that it has sent, which are those that a program defines at its start.
-const SENT_SCRIPTS_MAX: usize = 1024;
 
 /// What a command needs before it is forwarded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,37 +30,6 @@ impl Prerequisite {
     #[inline]
     pub fn is_met(self) -> bool {
         matches!(self, Prerequisite::None { .. })
-    }
-}
-
-#[derive(Clone, Copy)]
-struct SentScript {
-    /// The number of server changes before it was sent.
-    server_changes: u64,
-    is_on_all_masters: bool,
-}
-
-/// The scripts whose text a connection has sent.
-#[derive(Default)]
-pub struct SentScripts {
-    by_digest: RefCell<FastMap<Digest, SentScript>>,
-    /// Stands for all beyond the limit.
-    others: Cell<Option<SentScript>>,
-}
-
-impl SentScripts {
-    fn add(&self, digest: Digest, script: SentScript) {
-        let mut by_digest = self.by_digest.borrow_mut();
-        if by_digest.len() < SENT_SCRIPTS_MAX || by_digest.contains_key(&digest) {
-            by_digest.insert(digest, script);
-        } else if self.others.get().is_none() {
-            // Any unknown digest is taken for one of these. A client that tries each new script by its digest first must stay connected.
-            self.others.set(Some(SentScript { is_on_all_masters: true, ..script }));
-        }
-    }
-
-    fn find(&self, digest: &Digest) -> Option<SentScript> {
-        self.by_digest.borrow().get(digest).copied().or(self.others.get())
     }
 }
 
@@ -94,9 +58,7 @@ impl Client {
                 self.add_sent(table.add(text, false), self.has_one_master());
             }
             Some(ScriptCommand::Load(text)) => self.add_sent(table.add(text, self.has_one_master()), true),
-            Some(ScriptCommand::Flush) => {
-                self.sent_scripts.by_digest.take().keys().for_each(|sent| table.on_flush(sent))
-            }
+            Some(ScriptCommand::Flush) => self.sent_scripts.take().for_each(|sent| table.on_flush(&sent)),
             None if changes_server(command) => return Prerequisite::Binding,
             None => {}
         }

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 use lockgate_core::domain::LockKey;
 use lockgate_engine::LockError;
 
-use super::backend::{CommandEffect, CommandKind, SendCommand};
+use super::backend::{Admission, CommandEffect, CommandKind, SendCommand};
 use super::{
     Backend, Client, ClientInput, DedicatedBackend, Disconnected, SerialError, SerialResult, SessionAuth, SharedLinks,
 };
@@ -187,7 +187,7 @@ impl Connection {
         self.client.try_flush(cx)?;
         match &mut self.backend {
             Backend::Shared(links) => {
-                let sent = links.poll_send(cx, &self.client, &self.auth, (1, kind), send);
+                let sent = Admission::new(links, &self.client).poll_send(cx, &self.auth, (1, kind), send);
                 if sent.is_pending() && self.auth.needs_auth_check() {
                     return Poll::Ready(Ok(false));
                 }

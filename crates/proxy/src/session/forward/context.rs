@@ -1,6 +1,7 @@
 //! The inputs that both forwarders need, and the reasons for which forwarding stops.
 
-use crate::session::locks::{LockCommandFilter, ObservedPipeline, WaitingCall};
+use crate::session::backend::WaitingCall;
+use crate::session::locks::{LockCommandFilter, ObservedPipeline};
 use crate::session::{Client, ClientOutput, SessionAuth};
 use lockgate_acl::Authorizer;
 use lockgate_engine::{Observation, WritePlan};

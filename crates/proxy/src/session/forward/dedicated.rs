@@ -62,11 +62,11 @@ impl DedicatedForwarder<'_> {
     }
 
     fn has_diverted_commands(&self) -> bool {
-        self.context.client.output.pending_replies() > 0 || self.locks.is_blocking()
+        self.context.client.output.pending_replies() > 0 || self.context.client.is_blocking()
     }
 
     fn wait_for_diverted_commands(&self) -> ForwardResult {
-        self.locks.wake_when_unblocked();
+        self.context.client.wake_when_unblocked();
         wait_for_replies(&self.context.client.output, 0)
     }
 

@@ -52,7 +52,7 @@ impl Forwarder {
             }
             let mut scratch = worker.router.read_buffer().borrow_mut();
             let Poll::Ready(n) = conn.input.poll_read(cx, &mut scratch).map_err(|_| ForwardStop::Close)? else {
-                locks.on_input_exhausted();
+                conn.client.call_order().inspect(|calls| calls.on_input_exhausted());
                 break;
             };
             if n == 0 {

@@ -4,7 +4,6 @@
 //! link, and then waits just as long.
 
 use std::ops::Range;
-use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use super::big_request::{BIG_REQUEST_BYTES, BigRequestAcl, check_buffer_limit};
@@ -13,19 +12,18 @@ use super::transaction::WholeTransaction;
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::skips_auth_check;
-use crate::session::backend::CommandKind;
+use crate::session::backend::{Admission, CommandKind, Ticket};
 use crate::session::client::Prerequisite;
 use crate::session::commands::limits_for_discovery;
 use crate::session::locks::{PipelineOutcome, Route, Sender, SetNxMatch, send_observed};
-use crate::session::{Client, ClientOutput, LockClient, SessionAuth, SharedLinks};
+use crate::session::{Client, LockClient, SessionAuth, SharedLinks};
 use crate::wire::error_reply;
 use lockgate_acl::{AuthorizedFrame, Refusal};
 use lockgate_core::domain::Resp;
 use lockgate_engine::WritePlan;
 use lockgate_resp::commands::{CommandEntry, DedicatedReason, Handling, LocalCommand};
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
-use lockgate_upstream::link::{BACKLOG_MAX_BYTES, Link};
-use lockgate_upstream::links::pools::Lane;
+use lockgate_upstream::link::BACKLOG_MAX_BYTES;
 use lockgate_upstream::transport::budget::yield_to_other_tasks;
 
 /// Limits the scripts' texts that a link may add to one span. The link's backlog is checked only between spans.
@@ -77,7 +75,7 @@ impl SharedForwarder<'_> {
     pub fn run_first(mut self, cx: &mut Context<'_>, bytes: &[u8], len: usize) -> (usize, ForwardResult) {
         let mut run = CommandSpan { bytes: &bytes[..len], start: 0, end: 0, count: 0, last_name_range: 0..0 };
         let mut flow = self.check_ready(cx, run.bytes).and_then(|()| self.forward(cx, &mut run));
-        if flow.is_ok() && self.locks.is_blocking() {
+        if flow.is_ok() && self.context.client.is_blocking() {
             run.bytes = bytes;
             flow = self.forward_blocking_calls(cx, &mut run);
         }
@@ -92,27 +90,26 @@ impl SharedForwarder<'_> {
         if auth.needs_auth_check() && !skips_auth_check(bytes) {
             return Err(Interruption::NeedsAuthCheck.into());
         }
-        if self.locks.is_pipeline_stalled() {
+        if self.admission().poll_open().is_pending() {
             return Err(ForwardStop::Wait);
         }
         self.reply_window.resize(|| output.take_mean_reply_bytes());
-        if output.pending_replies() == 0 {
-            self.links.unbind_link();
-        }
-        match (self.links.check_dedicated_needed(output), &self.links.bound_link) {
-            (Some(_), _) if output.pending_replies() > 0 => wait_for_replies(output, 0),
-            (Some(reason), _) => Err(Interruption::NeedsDedicatedLink(reason).into()),
-            // The current link takes no more commands but still owes replies. Wait, or commands on another link could overtake them.
-            (None, Some(link)) if !link.is_usable() => wait_for_replies(output, 0),
-            (None, _) => check_shared_link_capacity(cx, client, auth, self.links, self.reply_window),
+        match self.links.check_dedicated_needed(output) {
+            Some(_) if output.pending_replies() > 0 => wait_for_replies(output, 0),
+            Some(reason) => Err(Interruption::NeedsDedicatedLink(reason).into()),
+            None => check_shared_link_capacity(cx, client, auth, self.links, self.reply_window),
         }
     }
 
-    fn window_room(&self) -> u64 {
-        let output = &self.context.client.output;
+    #[inline]
+    fn admission(&mut self) -> Admission<'_> {
+        Admission::new(self.links, self.context.client)
+    }
+
+    fn window_room(&mut self) -> u64 {
         // A span that cannot be sent would be parsed and planned again, so it ends after its first command.
-        let room = self.reply_window.free_slots(output.pending_replies());
-        if self.links.must_wait(CommandKind::Data, output) { room.min(1) } else { room }
+        let room = self.reply_window.free_slots(self.context.client.output.pending_replies());
+        if self.admission().must_wait(CommandKind::Data) { room.min(1) } else { room }
     }
 
     fn forward(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
@@ -165,7 +162,7 @@ impl SharedForwarder<'_> {
             match lock_filter.route(entry, command, &frame) {
                 Route::Other(handling @ (Handling::Shared | Handling::Script)) if is_canonical => {
                     if handling == Handling::Script && !self.try_use_script_lane() {
-                        break wait_for_replies(&client.output, 0);
+                        break Err(ForwardStop::Wait);
                     }
                     room = self.add_command(cx, run, frame, entry)?.unwrap_or(room);
                 }
@@ -175,7 +172,7 @@ impl SharedForwarder<'_> {
                 Route::Other(Handling::Disconnect) => break Err(ForwardStop::Close),
                 Route::Other(Handling::Local(LocalCommand::Lock)) if is_canonical => {
                     room = self.forward_lock_call(cx, run, frame, None)?;
-                    if self.locks.is_blocking() {
+                    if client.is_blocking() {
                         return self.forward_blocking_calls(cx, run);
                     }
                 }
@@ -216,7 +213,7 @@ impl SharedForwarder<'_> {
     /// Sends the collected commands. If that is not possible yet, resets the scanner so that they are parsed again.
     fn send_span(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
         let (commands, count) = (&run.bytes[run.start..run.end], run.count);
-        self.send_span_with(cx, run, CommandKind::Data, |_, link, output| output.forward(link, commands, count))
+        self.send_span_with(cx, run, CommandKind::Data, |_, ticket| ticket.forward(commands, count))
     }
 
     /// Like [`Self::send_span`], with `send` to put the commands on the link.
@@ -226,17 +223,13 @@ impl SharedForwarder<'_> {
         cx: &mut Context<'_>,
         run: &mut CommandSpan<'_>,
         kind: CommandKind,
-        send: impl FnOnce(&mut LockClient, &Rc<Link>, &Rc<ClientOutput>),
+        send: impl FnOnce(&mut LockClient, Ticket<'_>),
     ) -> ForwardResult {
         if run.count > 0 {
             let ForwardContext { client, auth, .. } = self.context;
             client.info().record_command(&run.bytes[run.last_name_range.clone()]);
-            // If the commands wait for the lock calls' replies anyway, the scripts need not be prepared for commands behind them.
-            let may_send =
-                self.links.must_wait(kind, &client.output) || self.locks.prepare_send_after_calls(self.links);
-            let send = |link: &_, output: &_| send(self.locks, link, output);
-            let sent =
-                if may_send { self.links.poll_send(cx, client, auth, (run.count, kind), send) } else { Poll::Pending };
+            let send = |ticket: Ticket<'_>| send(self.locks, ticket);
+            let sent = Admission::new(self.links, client).poll_send(cx, auth, (run.count, kind), send);
             if !matches!(sent, Poll::Ready(Ok(()))) {
                 *self.scanner = RequestScanner::new();
                 return Err(if sent.is_pending() { ForwardStop::Wait } else { ForwardStop::Close });
@@ -288,16 +281,14 @@ impl SharedForwarder<'_> {
         Ok(())
     }
 
-    /// Scripts use separate links, so a script first waits for the pending replies. The unsent commands before it, and those behind it, go
-    /// on its link.
+    /// Returns `false` if a script has to wait. It is then scanned again.
     #[inline]
     fn try_use_script_lane(&mut self) -> bool {
-        let must_wait = self.links.lane != Lane::Scripts && self.context.client.output.pending_replies() > 0;
-        match must_wait {
-            true => *self.scanner = RequestScanner::new(),
-            false => self.links.switch_lane(Lane::Scripts),
+        let is_ready = self.admission().poll_script_lane().is_ready();
+        if !is_ready {
+            *self.scanner = RequestScanner::new();
         }
-        !must_wait
+        is_ready
     }
 
     /// Adds the next command to `run`, unless it concerns a lock. Returns how many more commands may be sent if it has sent any.
@@ -333,17 +324,13 @@ impl SharedForwarder<'_> {
         let whole = WholeTransaction::find(&context, &run.bytes[run.end..], multi.len).filter(|_| is_valid);
         let serially = || Interruption::SerialCommand(multi.into_frame(), None).into();
         let Some(whole) = whole else { return Err(serially()) };
-        if self.links.must_wait(CommandKind::Data, &context.client.output)
-            || (whole.has_script && !self.try_use_script_lane())
-        {
+        if self.admission().must_wait(CommandKind::Data) || (whole.has_script && !self.try_use_script_lane()) {
             return wait_for_replies(&context.client.output, 0).map(|()| 0);
         }
         let transaction = whole.plan(&context, self.locks).ok_or_else(serially)?;
         (run.end, run.count) = (run.end + transaction.before_exec.len(), transaction.count - 1);
         run.add_command(&whole.exec);
-        self.send_span_with(cx, run, CommandKind::Data, |_, link, output| {
-            output.forward_transaction(link, &transaction)
-        })?;
+        self.send_span_with(cx, run, CommandKind::Data, |_, ticket| ticket.forward_transaction(&transaction))?;
         Ok(self.window_room())
     }
 
@@ -374,7 +361,7 @@ impl SharedForwarder<'_> {
         let observation = match plan {
             // Planning has effects, so a write that has to wait keeps its plan.
             WritePlan::Observe(observation)
-                if has_recovered && !self.links.must_wait(CommandKind::of(&observation), &client.output) =>
+                if has_recovered && !self.admission().must_wait(CommandKind::of(&observation)) =>
             {
                 observation
             }
@@ -382,8 +369,8 @@ impl SharedForwarder<'_> {
         };
         let command = &run.bytes[run.end..run.end + frame.len];
         run.add_command(&frame);
-        self.send_span_with(cx, run, CommandKind::of(&observation), |locks, link, output| {
-            send_observed(*observation, command, locks.callers(client, auth), link, output);
+        self.send_span_with(cx, run, CommandKind::of(&observation), |locks, ticket| {
+            send_observed(*observation, command, locks.callers(client, auth), ticket);
         })?;
         Ok(self.window_room())
     }
@@ -408,8 +395,7 @@ impl SharedForwarder<'_> {
                     client.info().record_command(&command[frame.name_range.clone()]);
                 }
                 run.skip_bytes(frame.len);
-                let is_stalled = !self.locks.is_blocking() && self.locks.is_pipeline_stalled();
-                if is_stalled { Err(ForwardStop::Wait) } else { Ok(self.window_room()) }
+                Ok(self.window_room())
             }
             PipelineOutcome::Blocked => {
                 *self.scanner = RequestScanner::new();
@@ -434,7 +420,7 @@ impl SharedForwarder<'_> {
                 matches!(outcome, PipelineOutcome::InFlight)
             });
             let Some(frame) = started else {
-                self.locks.wake_when_unblocked();
+                client.wake_when_unblocked();
                 return Err(ForwardStop::Wait);
             };
             run.skip_bytes(frame.len);
@@ -477,9 +463,5 @@ pub fn check_shared_link_capacity(
     if window.free_slots(output.pending_replies()) == 0 {
         return wait_for_replies(output, window.mark_full());
     }
-    if let Some(link) = links.bound_link.as_ref().filter(|link| link.backlog() > BACKLOG_MAX_BYTES) {
-        link.wake_when_writable(cx.waker());
-        return Err(ForwardStop::Wait);
-    }
-    Ok(())
+    if links.poll_writable(cx).is_ready() { Ok(()) } else { Err(ForwardStop::Wait) }
 }

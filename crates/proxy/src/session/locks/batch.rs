@@ -9,10 +9,9 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 
-use super::blocking::Turn;
 use super::callers::LockCallers;
-use super::pipelined::{LockReplyTarget, PipelinedLockCalls, WaitMode};
-use super::script_order::CallSlot;
+use super::pipelined::LockReplyTarget;
+use crate::session::backend::{CallOrder, CallTicket, Turn, WaitMode};
 use lockgate_acl::Authorizer;
 use lockgate_engine::{Batch, BatchReplies, CallOutcome, LockAnswer, LockReply, LockService, SentBatch};
 use lockgate_upstream::call::AbandonCheck;
@@ -47,28 +46,27 @@ impl UnsentBatch {
     #[inline]
     pub fn take_or_create(
         lock_service: &Arc<LockService>,
-        link: &Rc<Link>,
-        pipelined: &PipelinedLockCalls,
+        ticket: &CallTicket<'_>,
+        order: &CallOrder,
         callers: &LockCallers,
-        slot: CallSlot,
     ) -> Option<Box<UnsentBatch>> {
+        let link = ticket.link();
         let mut open = link.take_deferred::<UnsentBatch>();
         if let Some(complete) =
             open.take_if(|open| link.lock_batching() != LockCallBatching::Allowed || open.batch.is_full())
         {
-            pipelined.mark_command_follows();
+            order.mark_command_follows();
             complete.send();
             if link.lock_batching() == LockCallBatching::Unknown {
                 probe_batching_allowed(lock_service.clone(), link.clone(), &callers.as_client);
             }
         }
-        let has_joined = open.as_ref().is_some_and(|open| pipelined.is_newest_call_in(&open.pipeline_position));
-        if !(has_joined || (pipelined.check_new_script(slot) && pipelined.check_order(slot))) {
+        let Some(follows_request) = ticket.check_script(open.as_ref().map(|open| &open.pipeline_position)) else {
             if let Some(open) = open {
                 link.defer_request(open, false);
             }
             return None;
-        }
+        };
         let mut open = open.unwrap_or_else(|| {
             let (caller, pipeline_position) = callers.as_client.clone().pipelined_on(link);
             Box::new(UnsentBatch {
@@ -82,14 +80,14 @@ impl UnsentBatch {
                 turn: None,
             })
         });
-        open.follows_request |= !has_joined && pipelined.output.pending_replies() > 0;
+        open.follows_request |= follows_request;
         Some(open)
     }
 
     /// Leaves the batch on `link` if more calls can join it, or else sends it. `is_followed` means that another command is likely to
     /// follow.
     #[inline]
-    pub fn defer_or_send(mut self: Box<Self>, link: &Link, pipelined: &PipelinedLockCalls, is_followed: bool) {
+    pub fn defer_or_send(mut self: Box<Self>, link: &Link, order: &CallOrder, is_followed: bool) {
         if !self.batch.is_closed() {
             let is_new = self.reply_targets.len() == 1;
             if is_new {
@@ -102,7 +100,7 @@ impl UnsentBatch {
             }
         }
         if is_followed {
-            pipelined.mark_command_follows();
+            order.mark_command_follows();
         }
         self.send();
     }
@@ -197,7 +195,7 @@ fn finish_session_calls(
     for target in targets {
         let result = catch_unwind(AssertUnwindSafe(|| {
             let Some(pipelined) = &pipelined else { return drop(lock_service.finish(replies, &context, false)) };
-            if target.wait_mode != WaitMode::None && pipelined.blocking.borrow().has_waiting_call() {
+            if target.wait_mode != WaitMode::None && pipelined.order.has_waiting_call() {
                 lock_service.withdraw(replies, &context.service_link);
                 return pipelined.end_call(target, b"");
             }

@@ -3,9 +3,7 @@
 //! Other writes to lock keys are [`observed`], or go through [`quorum`].
 
 mod batch;
-mod blocking;
 mod callers;
-mod calls_in_flight;
 mod command;
 mod filter;
 mod noloop;
@@ -19,7 +17,6 @@ mod quorum;
 mod read_ahead;
 mod requester;
 mod script_call;
-mod script_order;
 mod set_nx;
 mod set_nx_holds;
 mod shadow;
@@ -31,18 +28,18 @@ use std::task::{Context, Poll};
 use smallvec::SmallVec;
 
 use self::batch::UnsentBatch;
-pub use self::blocking::WaitingCall;
 use self::callers::SetNxExecution;
 pub use self::callers::{LockCallers, run_as_service};
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
 pub use self::observed::{Sender, read_around, send_observed};
 pub use self::observed_pipeline::ObservedPipeline;
 pub use self::pause::{PauseOutcome, wait_out_client_pause};
-use self::pipelined::{PipelinedLockCalls, WaitMode};
+use self::pipelined::PipelinedLockCalls;
 pub use self::quorum::{StreamedKeyScanner, is_exec_with_lock_writes, route_quorum_command};
 use self::set_nx_holds::SetNxHolds;
 pub use self::shadow::shadow_mode_sink;
 pub use self::wait::finish_waiting_call;
+use super::backend::{Admission, NewCall, WaitMode};
 use super::{Client, Connection, SessionAuth, SharedLinks};
 use crate::clients::ExecutionPath;
 use lockgate_engine::{LockService, Request, RequestContext, RuleCounts, Submitter};
@@ -51,7 +48,6 @@ use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::quorum::MasterCallers;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::link::deferred::DeferredRequest;
 
 /// Runs the lock commands of one session.
@@ -100,44 +96,6 @@ impl LockClient {
         }
     }
 
-    /// Whether the next command is still waiting for the latest lock call's reply, so that the input need not be scanned again.
-    pub fn is_pipeline_stalled(&self) -> bool {
-        self.pipelined_calls.as_ref().is_some_and(|pipelined| !pipelined.check_unblocked() || pipelined.is_stalled())
-    }
-
-    pub fn has_calls_in_flight(&self) -> bool {
-        self.pipelined_calls.as_ref().is_some_and(|pipelined| pipelined.has_calls_in_flight())
-    }
-
-    /// Whether the latest lock call blocks. Only another blocking acquire may then be started.
-    #[inline]
-    pub fn is_blocking(&self) -> bool {
-        self.pipelined_calls.as_ref().is_some_and(|pipelined| pipelined.is_blocking())
-    }
-
-    pub fn wake_when_unblocked(&self) {
-        self.pipelined_calls.as_ref().inspect(|pipelined| _ = pipelined.check_unblocked());
-    }
-
-    /// A blocking call that did not end in its batch. The session must run it before anything else.
-    #[inline]
-    pub fn take_waiting_call(&self) -> Option<Box<WaitingCall>> {
-        self.pipelined_calls.as_ref()?.take_waiting_call()
-    }
-
-    #[inline]
-    pub fn on_input_exhausted(&self) {
-        self.pipelined_calls.as_ref().inspect(|pipelined| pipelined.on_input_exhausted());
-    }
-
-    /// Returns whether other commands can be sent now without overtaking a pipelined lock call. Sends a deferred lock call first.
-    pub fn prepare_send_after_calls(&self, links: &SharedLinks) -> bool {
-        self.pipelined_calls
-            .as_ref()
-            .zip(links.bound_link.as_ref())
-            .is_none_or(|(pipelined, link)| pipelined.prepare_send_after_calls(link))
-    }
-
     /// Starts `command` as a pipelined lock call if possible. It is a `SET NX` if `set_nx` is given, and otherwise a `LOCK.*` command. All
     /// earlier commands must have been sent.
     pub fn start_pipelined_call(
@@ -162,16 +120,14 @@ impl LockClient {
         if wait_mode == WaitMode::Async {
             pipelined.async_calls.get_or_init(|| client.start_async_calls().clone());
         }
-        let key_hash = key.cached_hash();
-        let is_set_nx = set_nx.is_some();
-        if !pipelined.check_capacity(key_hash, is_set_nx) || !pipelined.check_turn(wait_mode) {
-            return PipelineOutcome::Blocked;
-        }
-        let link = match links.poll_lock_link(&client.output) {
-            Poll::Ready(Some(link)) => link,
+        let call = NewCall { key_hash: key.cached_hash(), is_set_nx: set_nx.is_some(), wait_mode };
+        let ticket = match Admission::new(links, client).poll_call(call, &key.name) {
+            Poll::Ready(Some(ticket)) => ticket,
             Poll::Ready(None) => return PipelineOutcome::RunSerially(None),
             Poll::Pending => return PipelineOutcome::Blocked,
         };
+        let link = ticket.link();
+        let order = &*pipelined.order;
         let may_begin_wait = wait_mode != WaitMode::None && link.is_ready_for_locks(&key.name);
         if request.may_wait() && !may_begin_wait {
             return PipelineOutcome::RunSerially(None);
@@ -180,11 +136,10 @@ impl LockClient {
         let submitter = Submitter {
             user: &callers.event_client.user,
             waiting_client: may_begin_wait.then_some(&callers.event_client.label),
-            follows_blocking_call: pipelined.is_blocking(),
+            follows_blocking_call: order.is_blocking(),
         };
-        let slot = link.cluster_router().map(|_| Slot::for_key(&key.name));
         let mut open = loop {
-            let Some(mut open) = UnsentBatch::take_or_create(lock_service, link, pipelined, callers, slot) else {
+            let Some(mut open) = UnsentBatch::take_or_create(lock_service, &ticket, order, callers) else {
                 return PipelineOutcome::Blocked;
             };
             match lock_service.submit(&mut open.batch, submitter, &callers.as_service, request) {
@@ -192,29 +147,25 @@ impl LockClient {
                 Some(returned) => request = returned,
             }
             // The call cannot join this batch. The next one is empty, and takes it unless a blocking call comes before it.
-            pipelined.mark_command_follows();
+            order.mark_command_follows();
             open.send();
-            if !pipelined.check_unblocked() {
+            if !order.check_unblocked() {
                 return PipelineOutcome::Blocked;
             }
         };
         set_nx.inspect(|found| RuleCounts::increment(&found.rule.counts.intercepted_set_nx));
-        if let WaitMode::Blocking { .. } = wait_mode {
-            let mut blocking = pipelined.blocking.borrow_mut();
-            blocking.on_call(command);
-            if slot.is_some() {
-                open.turn = Some(blocking.next_turn());
-            }
+        if matches!(wait_mode, WaitMode::Blocking { .. }) && ticket.has_slot() {
+            open.turn = Some(order.next_turn());
         }
         client.info().count_commands(ExecutionPath::Serial, 1);
-        let is_followed = pipelined.expects_later_command(slot);
+        let is_followed = ticket.expects_later_command();
         let is_closed = open.batch.is_closed();
-        let target = pipelined.begin_call(callers, (key_hash, slot), is_set_nx, wait_mode, &open.pipeline_position);
-        open.reply_targets.push(target);
-        open.defer_or_send(link, pipelined, is_followed);
+        let reply_slot = ticket.enter(command, &open.pipeline_position);
+        open.reply_targets.push(pipelined.reply_target(callers, call, reply_slot));
+        open.defer_or_send(link, order, is_followed);
         if is_closed {
             // A call without a script has been answered by now, or continues as a future that needs the session's waker.
-            if !pipelined.has_call_on(key_hash) {
+            if !order.has_call_on(call.key_hash) {
                 client.output.poll_flush(cx);
             }
             self.poll(cx);

@@ -10,8 +10,8 @@ use futures_util::future::join_all;
 use super::LockClient;
 use super::callers::LockCallers;
 use super::filter::LockCommandFilter;
-use super::pipelined::PipelinedLockCalls;
-use crate::session::client::{ClientOutput, DelayedOutput, WithheldReply};
+use crate::session::backend::Ticket;
+use crate::session::client::{DelayedOutput, WithheldReply};
 use crate::session::{Client, Connection, DedicatedBackend, Disconnected, SerialError, SerialResult, SessionAuth};
 use crate::wire::encoded;
 use lockgate_core::domain::Db;
@@ -22,7 +22,7 @@ use lockgate_resp::commands::CommandEntry;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::CallError;
-use lockgate_upstream::link::{Link, ReplyLoss, ReplySink};
+use lockgate_upstream::link::{ReplyLoss, ReplySink};
 
 /// The session that is about to forward a command.
 pub struct Sender<'a> {
@@ -36,7 +36,6 @@ pub struct Sender<'a> {
 struct SessionSource<'a> {
     sender: &'a Sender<'a>,
     rules: &'a LockKeyRules,
-    pipelined_calls: Option<&'a PipelinedLockCalls>,
     callers: RefCell<&'a mut Option<Rc<LockCallers>>>,
     follows_blocking_command: bool,
     /// The command is part of a `LOCK.GUARD` or a whole transaction, so it has no reply of its own.
@@ -53,7 +52,7 @@ impl WriteSource for SessionSource<'_> {
     }
 
     fn has_call_on(&self, key_hash: u64) -> bool {
-        self.pipelined_calls.is_some_and(|calls| calls.has_call_on(key_hash))
+        self.sender.client.call_order().is_some_and(|calls| calls.has_call_on(key_hash))
     }
 
     fn client(&self) -> Arc<EventClient> {
@@ -158,11 +157,10 @@ impl LockClient {
         is_enclosed: bool,
     ) -> Option<WritePlan> {
         let command = WriteCommand::parse(entry, &sender.filter.upstream().acl_catalog, command, arg_count as usize)?;
-        let (pipelined_calls, callers) = (self.pipelined_calls.as_deref(), RefCell::new(&mut self.callers));
+        let callers = RefCell::new(&mut self.callers);
         let source = SessionSource {
             sender,
             rules,
-            pipelined_calls,
             callers,
             follows_blocking_command: self.has_used_blocking_command,
             is_enclosed,
@@ -205,19 +203,14 @@ impl LockClient {
 }
 
 /// Sends `command` on a shared link between the reads of its keys. The client gets its reply after them.
-pub fn send_observed(
-    observation: Observation,
-    command: &[u8],
-    callers: &LockCallers,
-    link: &Rc<Link>,
-    output: &Rc<ClientOutput>,
-) {
+pub fn send_observed(observation: Observation, command: &[u8], callers: &LockCallers, ticket: Ticket<'_>) {
+    let (link, run) = ticket.begin_run();
     let is_admitted = observation.is_admitted();
     let send = |sink: &_| if is_admitted { link.send_admitted(command, sink) } else { link.send(command, sink, 1) };
     if observation.is_read() {
-        return send(&(Rc::new(output.begin_run()) as Rc<dyn ReplySink>));
+        return send(&(Rc::new(run) as Rc<dyn ReplySink>));
     }
-    let reply = Rc::new(WithheldReply::new(output.begin_run(), is_admitted));
+    let reply = Rc::new(WithheldReply::new(run, is_admitted));
     let (sink, withheld): (Rc<dyn ReplySink>, _) = (reply.clone(), reply.clone());
     observation.send(
         (&callers.as_service, link),

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use crate::session::client::ClientOutput;
+use crate::session::client::ReplyRun;
 use crate::wire::{build_frame, is_nil};
 use crate::worker::Worker;
 use lockgate_core::domain::{Db, Resp};
@@ -14,9 +14,9 @@ use lockgate_upstream::link::ReplySink;
 /// Shadow mode inspects only this many bytes of a `SET NX` reply. Every grant or refusal is shorter.
 const REPLY_PREFIX_MAX_BYTES: usize = 32;
 
-/// Enters `call` into the client's output. Returns the sink for its reply, which also reports the outcome to the shadow statistics.
+/// Returns the sink for the reply to `call`, which writes to `run` and also reports the outcome to the shadow statistics.
 pub fn shadow_mode_sink(
-    (worker, output): (&Worker, &Rc<ClientOutput>),
+    (worker, run): (&Worker, ReplyRun),
     (client_id, db): (u64, Db),
     rule: &LockKeyRule,
     call: &SetNxArgs<'_>,
@@ -24,7 +24,7 @@ pub fn shadow_mode_sink(
     let lock_service = worker.lock_service().clone();
     let attempt = Cell::new(Some(lock_service.shadow_mode_stats().begin_set_nx(rule, call, db, client_id)));
     let (form, reply_prefix) = (call.syntax, RefCell::new(Vec::new()));
-    output.begin_run().observed_by(move |bytes, completed| {
+    run.observed_by(move |bytes, completed| {
         let mut reply_prefix = reply_prefix.borrow_mut();
         let room = REPLY_PREFIX_MAX_BYTES.saturating_sub(reply_prefix.len());
         reply_prefix.extend_from_slice(&bytes[..bytes.len().min(room)]);

@@ -7,9 +7,9 @@ use std::task::Poll;
 
 use futures_util::future::LocalBoxFuture;
 
-use super::blocking::WaitingCall;
 use super::read_ahead::{READ_AHEAD_DELAY, ReadAhead};
 use crate::clients::ControlRequest;
+use crate::session::backend::WaitingCall;
 use crate::session::{Connection, SerialError, SerialResult};
 use crate::wire::{build_frame, error_reply, parse_request_frame};
 use lockgate_engine::{LockAnswer, LockReply, Request, RequestContext, Requester, StopWaiting};

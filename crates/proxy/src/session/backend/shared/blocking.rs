@@ -1,5 +1,5 @@
 //! The blocking acquires of a session whose first attempts are in a batch. Most get a free lock, and are answered there. One that does not is
-//! handed to the session, which [waits](super::wait) for it.
+//! handed to the session, which waits for it.
 //!
 //! Nothing may run before a blocking call has ended. Only further blocking acquires follow it into its batch, where the script skips them
 //! unless it was granted. They then return to the session's input.

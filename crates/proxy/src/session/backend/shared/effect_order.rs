@@ -3,7 +3,10 @@
 //! One server runs a link's commands in order. On a sharded upstream they go to different masters, and a redirect can delay even one of the same
 //! slot. Only its reply shows that a command has run, so there a session has pending replies for one kind of command at a time.
 
+use std::rc::Rc;
+
 use lockgate_engine::Observation;
+use lockgate_upstream::link::Link;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum CommandKind {
@@ -25,19 +28,35 @@ impl CommandKind {
     }
 }
 
-/// The kind of the commands whose replies are pending, if any are.
+/// The link and the kind of the commands whose replies are pending, if any are.
 #[derive(Default)]
-pub struct EffectOrder(CommandKind);
+pub struct EffectOrder {
+    /// The session uses no other link until these replies have arrived.
+    link: Option<Rc<Link>>,
+    kind: CommandKind,
+}
 
 impl EffectOrder {
+    #[inline]
+    pub fn link(&self) -> Option<&Rc<Link>> {
+        self.link.as_ref()
+    }
+
     /// Whether a command of this kind has to wait for all pending replies.
     #[inline]
-    pub fn must_wait(&self, kind: CommandKind, pending_replies: u64, is_sharded: impl FnOnce() -> bool) -> bool {
-        kind != self.0 && pending_replies > 0 && is_sharded()
+    pub fn must_wait(&self, kind: CommandKind, has_pending_replies: bool, is_sharded: impl FnOnce() -> bool) -> bool {
+        kind != self.kind && has_pending_replies && is_sharded()
     }
 
     #[inline]
-    pub fn on_send(&mut self, kind: CommandKind) {
-        self.0 = kind;
+    pub fn on_send(&mut self, link: Rc<Link>, kind: CommandKind) -> &Rc<Link> {
+        self.kind = kind;
+        self.link.insert(link)
+    }
+
+    /// Lets the next command choose any link. No replies may be pending.
+    #[inline]
+    pub fn unbind_link(&mut self) {
+        self.link = None;
     }
 }
