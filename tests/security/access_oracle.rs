@@ -10,7 +10,8 @@ use std::sync::Arc;
 use generator::AclGenerator;
 use lockgate_acl::{
     AclCaller, AclCommandResult, AclLog, AclLogContext, Catalog, CommandId, CommandLookup, Denial, Dialect,
-    KeyPermission, Request, ServerProduct, Users, authorize, execute_acl, execute_auth,
+    KeyPermission, ReportedKeys, Request, ServerProduct, Users, authorize, authorize_with_reported_keys, execute_acl,
+    execute_auth,
 };
 use lockgate_core::domain::Resp;
 use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire, on_each_server};
@@ -161,7 +162,13 @@ impl Pair {
 
     fn authorize_command(&self, name: &[u8], command: CommandId, args: &[&[u8]], db: u32) -> Result<(), Denial> {
         let (catalog, user) = (self.users.catalog(), self.users.get(name).expect("it was made"));
-        authorize(user, catalog, Request { command, args, db, database_count: DATABASES })
+        let request = Request { command, args, db, database_count: DATABASES };
+        let decision = authorize(user, catalog, request);
+        if !decision.is_err_and(|denied| denied.needs_reported_keys()) {
+            return decision;
+        }
+        let reply = self.server.side_wire().call(&[&[&b"COMMAND"[..], b"GETKEYSANDFLAGS"], args].concat());
+        authorize_with_reported_keys(user, catalog, request, ReportedKeys::parse(&reply).as_ref())
     }
 
     /// Whether this is a command on which the server is known to decide differently, for a user that is limited to some databases.
@@ -306,7 +313,7 @@ fn acl_and_auth_are_answered_as_by_the_server(kind: ServerKind) {
                     std::iter::once("ACL").chain(line.split_whitespace()).map(str::as_bytes).collect();
                 let theirs = pair.wire.call(&args);
                 let me = Arc::clone(pair.users.get(b"default").expect("always there"));
-                let asker = AclCaller { user: &me, db: 0, database_count: DATABASES, resp };
+                let asker = AclCaller { user: &me, db: 0, database_count: DATABASES, resp, reported_keys: None };
                 let ours = match execute_acl(&args, asker, &mut pair.users, &mut log, 0, |bytes| bytes.fill(1)) {
                     AclCommandResult::Reply(frame) | AclCommandResult::UsersDeleted(frame, _) => frame,
                     AclCommandResult::UserChanged(_) => b"+OK\r\n".to_vec(),
@@ -331,7 +338,7 @@ fn acl_and_auth_are_answered_as_by_the_server(kind: ServerKind) {
                     names
                 };
                 let me = Arc::clone(pair.users.get(b"default").expect("always there"));
-                let asker = AclCaller { user: &me, db: 0, database_count: DATABASES, resp };
+                let asker = AclCaller { user: &me, db: 0, database_count: DATABASES, resp, reported_keys: None };
                 let AclCommandResult::Reply(ours) = execute_acl(&args, asker, &mut pair.users, &mut log, 0, |_| ())
                 else {
                     panic!("a list")

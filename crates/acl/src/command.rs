@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use crate::arguments::{parse_integer, truncate};
-use crate::checks::decision::{Request, authorize};
+use crate::checks::decision::{Request, authorize_with_reported_keys};
 use crate::commands::catalog::{Catalog, Command, CommandLookup};
+use crate::commands::reported_keys::ReportedKeys;
 use crate::log::AclLog;
 use crate::replies;
 use crate::rules::password::{GENPASS_BITS_MAX, genpass};
@@ -22,6 +23,8 @@ pub struct AclCaller<'a> {
     /// The number of databases on the upstream.
     pub database_count: u32,
     pub resp: Resp,
+    /// The keys of the command that an `ACL DRYRUN` tests, if the upstream had to name them.
+    pub reported_keys: Option<&'a ReportedKeys>,
 }
 
 /// The result of an `ACL` command, including any follow-up work for the caller.
@@ -130,7 +133,12 @@ fn acl_dryrun_reply(name: &[u8], args: &[&[u8]], caller: AclCaller<'_>, users: &
     if !catalog.command(command).accepts_arg_count(args.len()) {
         return arity_error(catalog.command(command));
     }
-    match authorize(user, catalog, Request { command, args, db, database_count }) {
+    match authorize_with_reported_keys(
+        user,
+        catalog,
+        Request { command, args, db, database_count },
+        caller.reported_keys,
+    ) {
         Ok(()) => OK_REPLY.to_vec(),
         Err(denied) => Value::Bulk(&denied.dry_run_message(user, catalog, users.dialect(), args)).encode(resp),
     }

@@ -17,7 +17,7 @@ mod tests;
 mod users;
 
 pub use checks::authorizer::{AuthorizedFrame, Authorizer, PartialCommandDecision, PartialCommandPermit};
-pub use checks::decision::{Denial, Request, authorize};
+pub use checks::decision::{Denial, Request, authorize, authorize_with_reported_keys};
 pub use checks::permissions::{ClientPermissions, Refusal, ScriptPolicy};
 pub use checks::reserved::{ReservedUse, lock_of_channel};
 pub use checks::script_keys::KnownScripts;
@@ -26,6 +26,8 @@ pub use command::{AclCaller, AclCommandResult, AuthError, execute_acl, execute_a
 pub use commands::catalog::{Catalog, Command, CommandId, CommandLookup};
 pub use commands::category::{Categories, CategoryNames};
 pub use commands::key_refs::{KeyArg, KeyArgs, KeyPermission};
+pub use commands::reported_keys::ReportedKeys;
+pub use commands::tips::{RequestPolicy, ResponsePolicy, Tips};
 pub use dialect::{Dialect, ServerProduct};
 pub use log::{AclLog, AclLogContext, AclLogEntry, AclLogReason};
 pub use rules::describe::SelectorDescription;

@@ -335,7 +335,7 @@ proptest! {
         let mut log = AclLog::new(2);
         for subcommand in ["SETUSER", "DRYRUN", "GETUSER", "DELUSER", "LOG", "CAT", "GENPASS", "", "x"] {
             let me = Arc::clone(users.get(b"default").expect("the default user exists"));
-            let asker = AclCaller { user: &me, db, database_count: 16, resp: Resp::V3 };
+            let asker = AclCaller { user: &me, db, database_count: 16, resp: Resp::V3, reported_keys: None };
             let words = [&[words[0], subcommand.as_bytes()], &words[2..]].concat();
             let _ = execute_acl(&words, asker, &mut users, &mut log, 0, |_| ());
             let _ = execute_auth(&words[1..], &users);

@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::rc::Rc;
 
 use super::permissions::{ClientPermissions, Refusal};
+use crate::commands::reported_keys::ReportedKeys;
 use lockgate_core::domain::Db;
 use lockgate_resp::protocol::request::RequestFrame;
 
@@ -59,9 +60,21 @@ impl Authorizer {
     /// Authorizes the complete multibulk command `command`, described by `frame`, in the database `db`.
     #[inline]
     pub fn authorize(&self, command: &[u8], frame: RequestFrame, db: Db) -> Result<AuthorizedFrame, Box<Refusal>> {
+        self.authorize_with_keys(command, frame, db, None)
+    }
+
+    /// Like [`Self::authorize`], with the `keys` that the upstream has named after a refusal that needs them.
+    #[inline]
+    pub fn authorize_with_keys(
+        &self,
+        command: &[u8],
+        frame: RequestFrame,
+        db: Db,
+        keys: Option<&ReportedKeys>,
+    ) -> Result<AuthorizedFrame, Box<Refusal>> {
         match self {
             Authorizer::Upstream => Ok(AuthorizedFrame(frame)),
-            Authorizer::Local(permissions) => permissions.authorize(command, db).map(|()| AuthorizedFrame(frame)),
+            Authorizer::Local(permissions) => permissions.authorize(command, db, keys).map(|()| AuthorizedFrame(frame)),
         }
     }
 

@@ -4,10 +4,15 @@ use crate::arguments::to_single_line;
 use crate::commands::catalog::{Catalog, Command, CommandId, CommandLookup};
 use crate::commands::channels::ChannelUsage;
 use crate::commands::key_refs::KeyArgs;
+use crate::commands::reported_keys::ReportedKeys;
 use crate::dialect::Dialect;
 use crate::log::AclLogReason;
 use crate::rules::selector::Selector;
 use crate::rules::user::User;
+
+const UNKNOWN_KEYS_MESSAGE: &[u8] =
+    b"this user may use only some keys, and the upstream has not named those of this command; \
+    Lockgate's account needs '+command'";
 
 /// A command to authorize.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +34,8 @@ pub(crate) enum DenialKind {
     Command,
     Key,
     Channel,
+    /// A selector allows the command on some keys, and only the upstream can name those of this call.
+    UnknownKeys,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,7 +51,21 @@ pub struct Denial {
 
 /// Checks whether `user` may run `request`. A single selector must allow the command with all its keys, channels and databases.
 pub fn authorize(user: &User, catalog: &Catalog, request: Request<'_>) -> Result<(), Denial> {
-    authorize_with_keys(user, catalog, request, None)?;
+    authorize_with_reported_keys(user, catalog, request, None)
+}
+
+/// Like [`authorize`]. `reported` has the keys of [`Catalog::command_with_unknown_keys`].
+pub fn authorize_with_reported_keys(
+    user: &User,
+    catalog: &Catalog,
+    request: Request<'_>,
+    reported: Option<&ReportedKeys>,
+) -> Result<(), Denial> {
+    let authorize_one = |request: Request<'_>| {
+        let reported = reported.filter(|_| catalog.command(request.command).keys(request.args).is_incomplete());
+        authorize_with_keys(user, catalog, request, reported.and_then(|keys| keys.locate(request.args)))
+    };
+    authorize_one(request)?;
     let Some(nested_index) = catalog.command(request.command).nested_command_index else { return Ok(()) };
     let args = request.args.get(nested_index..).unwrap_or_default();
     let in_guard =
@@ -57,7 +78,7 @@ pub fn authorize(user: &User, catalog: &Catalog, request: Request<'_>) -> Result
     if catalog.command(command).nested_command_index.is_some() {
         return Ok(());
     }
-    authorize_with_keys(user, catalog, Request { command, args, ..request }, None).map_err(in_guard)
+    authorize_one(Request { command, args, ..request }).map_err(in_guard)
 }
 
 /// Whether one of the user's selectors allows everything. Only such a user may run commands that the catalog lacks, because their keys
@@ -102,11 +123,11 @@ fn first_denial(
     if !command.is_no_auth && !selector.commands.allows(request.command, args) {
         return Some((DenialKind::Command, 0));
     }
-    if !selector.all_keys && command.has_module_defined_keys {
-        return Some((DenialKind::Key, 0));
-    }
     if !selector.all_keys && command.keys.has_keys() {
         let keys = keys.get_or_insert_with(|| command.keys.find(args));
+        if keys.is_incomplete() {
+            return Some((DenialKind::UnknownKeys, 0));
+        }
         let denied = |at: usize, permission| args.get(at).is_none_or(|key| !selector.allows_key(key, permission));
         if let Some(key) = keys.as_slice().iter().find(|key| denied(key.arg_index, key.permission)) {
             return Some((DenialKind::Key, key.arg_index));
@@ -121,6 +142,11 @@ fn first_denial(
 }
 
 impl Denial {
+    /// Whether the command may be permitted once the upstream has named its keys.
+    pub fn needs_reported_keys(&self) -> bool {
+        self.kind == DenialKind::UnknownKeys
+    }
+
     /// The `NOPERM` error text for the client, without the leading `-`.
     pub fn noperm_error(&self, user: &User, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
         let name = catalog.command(self.command).name.as_bytes();
@@ -138,6 +164,7 @@ impl Denial {
                 &[b"this user has no permissions to access one of the channels used as arguments"]
             }
             (DenialKind::Database, _) => &[b"No permissions to access database"],
+            (DenialKind::UnknownKeys, _) => &[UNKNOWN_KEYS_MESSAGE],
         };
         to_single_line([abort_prefix, b"NOPERM ", &message.concat()].concat())
     }
@@ -146,7 +173,7 @@ impl Denial {
     pub fn exec_time_error(&self) -> String {
         let reason = match self.kind {
             DenialKind::Command => "no permission to execute the command or subcommand",
-            DenialKind::Key => "no permission to touch the specified keys",
+            DenialKind::Key | DenialKind::UnknownKeys => "no permission to touch the specified keys",
             DenialKind::Channel => "no permission to access one of the channels used as arguments",
             DenialKind::Database => "no permission",
         };
@@ -166,6 +193,7 @@ impl Denial {
             DenialKind::Key => &[b"access the '", object, b"' key"],
             DenialKind::Channel => &[b"access the '", object, b"' channel"],
             DenialKind::Database => &[b"access database ", object],
+            DenialKind::UnknownKeys => &[b"access keys that the upstream has not named"],
         };
         [subject.concat().as_slice(), b" has no permissions to ", &action.concat()].concat()
     }
@@ -175,7 +203,7 @@ impl Denial {
         match self.kind {
             DenialKind::Database => AclLogReason::Database,
             DenialKind::Command => AclLogReason::Command,
-            DenialKind::Key => AclLogReason::Key,
+            DenialKind::Key | DenialKind::UnknownKeys => AclLogReason::Key,
             DenialKind::Channel => AclLogReason::Channel,
         }
     }
@@ -184,7 +212,7 @@ impl Denial {
     pub fn acl_log_object<'a>(&self, catalog: &'a Catalog, args: &[&'a [u8]]) -> &'a [u8] {
         let name = catalog.command(self.command).name.as_bytes();
         match self.kind {
-            DenialKind::Command => name,
+            DenialKind::Command | DenialKind::UnknownKeys => name,
             DenialKind::Database if self.arg_index == self.nested_start => name,
             _ => args.get(self.arg_index).copied().unwrap_or_default(),
         }

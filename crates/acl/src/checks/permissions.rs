@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use super::decision::{Denial, Request, authorize, is_unrestricted_user};
+use super::decision::{Denial, Request, authorize, authorize_with_reported_keys, is_unrestricted_user};
 use super::prefix::authorize_partial_command;
 use super::script_keys::KnownScripts;
 use crate::arguments::{is_one_of, to_single_line, truncate};
 use crate::commands::catalog::{Catalog, Command, CommandLookup, IndirectKeyAccess};
+use crate::commands::reported_keys::ReportedKeys;
 use crate::log::AclLogReason;
 use crate::rules::user::User;
 use crate::users::Users;
@@ -49,7 +50,7 @@ pub enum ScriptPolicy {
     DeclaredKeysOnly(Arc<str>, Arc<KnownScripts>),
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Refusal {
     /// The error text for the client, without the leading `-`.
     pub error_text: Vec<u8>,
@@ -57,10 +58,12 @@ pub struct Refusal {
     pub log_entry: Option<(AclLogReason, Vec<u8>)>,
     /// The error text to use if the command was permitted when it was queued and is rejected at `EXEC`.
     pub exec_time_error: String,
+    /// The command may be permitted once the upstream has named its keys.
+    pub needs_reported_keys: bool,
 }
 
 fn refusal(line: impl Into<Vec<u8>>) -> Box<Refusal> {
-    Box::new(Refusal { error_text: to_single_line(line.into()), log_entry: None, exec_time_error: String::new() })
+    Box::new(Refusal { error_text: to_single_line(line.into()), ..Refusal::default() })
 }
 
 impl ClientPermissions {
@@ -99,14 +102,14 @@ impl ClientPermissions {
     }
 
     /// Authorizes a complete multibulk command in the database `db`.
-    pub(crate) fn authorize(&self, command: &[u8], db: Db) -> Result<(), Box<Refusal>> {
+    pub(crate) fn authorize(&self, command: &[u8], db: Db, keys: Option<&ReportedKeys>) -> Result<(), Box<Refusal>> {
         if self.allows_everything {
             return Ok(());
         }
-        self.authorize_args(&args(command).collect::<SmallVec<_, INLINE_ARGS_MAX>>(), db)
+        self.authorize_args(&args(command).collect::<SmallVec<_, INLINE_ARGS_MAX>>(), db, keys)
     }
 
-    fn authorize_args(&self, argv: &[&[u8]], db: Db) -> Result<(), Box<Refusal>> {
+    fn authorize_args(&self, argv: &[&[u8]], db: Db, keys: Option<&ReportedKeys>) -> Result<(), Box<Refusal>> {
         let catalog = self.users.catalog();
         let is_catalog_hidden = !self.is_authenticated && self.users.dialect().hides_commands_before_auth;
         let is_unlisted = || argv.first().is_some_and(|name| is_one_of(name, &UNCATALOGED_COMMANDS));
@@ -121,7 +124,8 @@ impl ClientPermissions {
         let command = catalog.command(id);
         self.check_arity_and_auth(command, argv.len())?;
         let request = Request { command: id, args: argv, db, database_count: self.database_count };
-        authorize(&self.user, catalog, request).map_err(|denied| self.denial_to_refusal(denied, argv))?;
+        authorize_with_reported_keys(&self.user, catalog, request, keys)
+            .map_err(|denied| self.denial_to_refusal(denied, argv))?;
         if let (ScriptPolicy::DeclaredKeysOnly(_, known), "script|load", [_, _, text]) =
             (&self.script_policy, &*command.name, argv)
         {
@@ -142,7 +146,11 @@ impl ClientPermissions {
 
     fn check_arity_and_auth(&self, command: &Command, arg_count: usize) -> Result<(), Box<Refusal>> {
         if !command.accepts_arg_count(arg_count) {
-            return Err(refusal(wrong_arity_error(&command.name)));
+            let error = wrong_arity_error(&command.name);
+            return Err(refusal(match &*command.name {
+                "exec" => error.replacen("ERR", "EXECABORT Transaction discarded because of:", 1),
+                _ => error,
+            }));
         }
         if !self.is_authenticated && !command.is_no_auth {
             return Err(refusal(NOAUTH_ERROR));
@@ -156,6 +164,7 @@ impl ClientPermissions {
             error_text: denied.noperm_error(&self.user, catalog, dialect),
             log_entry: Some((denied.acl_log_reason(), denied.acl_log_object(catalog, argv).to_vec())),
             exec_time_error: denied.exec_time_error(),
+            needs_reported_keys: denied.needs_reported_keys(),
         })
     }
 

@@ -47,9 +47,9 @@ impl<'a> ReservedUse<'a> {
             // The lock engine refuses these keys for every user.
             _ if is_lockgate_command(&command.name) => None,
             _ => {
-                let has_hidden_keys =
-                    command.has_module_defined_keys || command.indirect_key_access == IndirectKeyAccess::KeysByPattern;
                 let keys = command.keys(argv);
+                let has_hidden_keys =
+                    keys.is_incomplete() || command.indirect_key_access == IndirectKeyAccess::KeysByPattern;
                 let mut names = keys.as_slice().iter().filter_map(|key| argv.get(key.arg_index).copied());
                 let name = if has_hidden_keys { reserved.first().copied() } else { names.find(is_reserved) }?;
                 let read = catalog.categories().find(b"read").unwrap_or_default();

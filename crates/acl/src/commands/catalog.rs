@@ -8,6 +8,7 @@ use super::command_info::{self, CommandInfo};
 use super::databases::DatabaseScope;
 use super::key_refs::KeyArgs;
 use super::keys::KeyFinder;
+use super::tips::Tips;
 use super::{builtin, command_reply};
 use lockgate_resp::commands::CommandTableError;
 use lockgate_resp::commands::errors::arity_allows;
@@ -34,8 +35,9 @@ pub struct Command {
     /// Whether the command needs no permission and is allowed before `AUTH`.
     pub(crate) is_no_auth: bool,
     pub(crate) is_module: bool,
-    /// Whether this is a module command whose key positions only the module knows.
-    pub(crate) has_module_defined_keys: bool,
+    pub tips: Tips,
+    /// Whether its flags leave only the connection as what the command can change.
+    pub affects_only_connection: bool,
     pub(crate) parent: Option<CommandId>,
     pub(crate) subcommands: Vec<CommandId>,
     /// Lockgate commands that share this command's ACL rules, as `LOCK.STATS` shares those of `INFO`.
@@ -157,7 +159,7 @@ impl Catalog {
         for name in &info.categories {
             categories = categories.union(self.categories.find_or_add(name.as_bytes()));
         }
-        let keys = KeyFinder::new(&lower, info.key_specs);
+        let keys = KeyFinder::new(&lower, info.key_specs, info.unlisted_keys);
         let database_scope = DatabaseScope::for_command(&lower, categories, keys.has_keys());
         self.commands.push(Command {
             name: info.name,
@@ -165,7 +167,8 @@ impl Catalog {
             categories,
             is_no_auth: info.is_no_auth,
             is_module: info.is_module,
-            has_module_defined_keys: info.has_module_defined_keys,
+            tips: info.tips,
+            affects_only_connection: info.affects_only_connection,
             parent,
             subcommands: Vec::new(),
             permission_inheritors: Vec::new(),
@@ -215,6 +218,18 @@ impl Catalog {
     /// Looks up a name as written in a rule, such as `get` or `config|get`, ignoring case.
     pub fn find_by_name(&self, name: &[u8]) -> Option<CommandId> {
         self.by_name.get(lowercase_into(name, &mut [0; COMMAND_NAME_MAX_BYTES])?).copied()
+    }
+
+    /// The command or subcommand that `args` invokes, if the catalog has it.
+    pub fn find_command(&self, args: &[&[u8]]) -> Option<&Command> {
+        let CommandLookup::Command(id) = self.find(args) else { return None };
+        Some(self.command(id))
+    }
+
+    /// The command whose keys only the upstream can name: `args`, or the one that its `LOCK.GUARD` wraps.
+    pub fn command_with_unknown_keys<'a, 'b>(&self, args: &'a [&'b [u8]]) -> Option<&'a [&'b [u8]]> {
+        let args = args.get(self.find_command(args)?.nested_command_index.unwrap_or(0)..)?;
+        self.find_command(args)?.keys(args).is_incomplete().then_some(args)
     }
 
     /// Looks up the command or subcommand that `args` invokes, as Redis does. Never allocates.

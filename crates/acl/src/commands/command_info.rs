@@ -1,6 +1,8 @@
 //! Command descriptions from which a catalog is built. They come from the upstream, the built-in list, or Lockgate's own commands.
 
+use super::key_refs::KeyPermission;
 use super::keys::{BeginSearch, FindKeys, KeySpec};
+use super::tips::Tips;
 use lockgate_resp::commands::{KeySpecLayout, LOCK_COMMANDS, LockSpec};
 
 /// The `COMMAND` metadata of a command and its subcommands.
@@ -12,8 +14,11 @@ pub(crate) struct CommandInfo {
     pub categories: Vec<String>,
     pub is_no_auth: bool,
     pub is_module: bool,
-    /// Whether this is a module command whose key positions only the module knows.
-    pub has_module_defined_keys: bool,
+    /// Set if the command has keys that no specification describes: the permission to assume for them.
+    pub unlisted_keys: Option<KeyPermission>,
+    pub tips: Tips,
+    /// Whether its flags leave only the connection as what the command can change.
+    pub affects_only_connection: bool,
     pub key_specs: Vec<KeySpec>,
     pub subcommands: Vec<CommandInfo>,
     pub nested_command_index: Option<usize>,

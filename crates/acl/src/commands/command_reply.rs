@@ -1,8 +1,9 @@
-//! Parses the parts of a `COMMAND` reply that ACL rules need: names, categories, key specifications and subcommands.
+//! Parses the parts of a `COMMAND` reply that ACL rules need: names, categories, tips, key specifications and subcommands.
 
 use super::command_info::CommandInfo;
 use super::key_refs::KeyPermission;
 use super::keys::{BeginSearch, FindKeys, KeySpec};
+use super::tips::Tips;
 use lockgate_resp::commands::command_reply::{CommandInfoHeader, read_command_count};
 use lockgate_resp::commands::cursor::{MalformedReply, ReplyCursor};
 use lockgate_resp::commands::{CommandFlags, CommandTableError};
@@ -34,13 +35,19 @@ fn parse_command_entry(
 ) -> Result<Option<CommandInfo>, MalformedReply> {
     let CommandInfoHeader { name, arity, flags, key_range, remaining_fields } = CommandInfoHeader::read(cursor)?;
     let (mut categories, mut key_specs, mut subcommands) = (Vec::new(), Vec::new(), Vec::new());
-    for field in remaining_fields.clone() {
+    let mut tips = Tips::default();
+    for field in remaining_fields {
         match field {
             6 => {
                 for _ in 0..cursor.read_aggregate_len()? {
                     let name = cursor.read_text()?;
                     categories.push(String::from_utf8_lossy(name.strip_prefix(b"@").unwrap_or(name)).into_owned());
                 }
+            }
+            7 => {
+                let field = frame::decode(cursor.read_raw_value()?);
+                let listed = field.iter().filter_map(Value::as_array).flatten();
+                listed.filter_map(Value::as_bytes).for_each(|tip| tips.add(tip));
             }
             8 => {
                 for _ in 0..cursor.read_aggregate_len()? {
@@ -56,7 +63,12 @@ fn parse_command_entry(
             _ => cursor.skip_value()?,
         }
     }
-    if !remaining_fields.contains(&8) {
+    let is_module = flags.contains(CommandFlags::MODULE);
+    // A module computes such keys itself, and a server before Redis 7.0 has no specifications.
+    let has_unlisted_keys = flags.contains(CommandFlags::MOVABLE_KEYS) && (is_module || key_specs.is_empty());
+    let assumed_permission =
+        if flags.contains(CommandFlags::READONLY) { KeyPermission::READ } else { KeyPermission::READ_WRITE };
+    if key_specs.is_empty() {
         key_specs.extend(legacy_key_spec(key_range));
     }
     Ok(str::from_utf8(name).ok().map(|name| CommandInfo {
@@ -64,8 +76,10 @@ fn parse_command_entry(
         arity,
         categories,
         is_no_auth: flags.contains(CommandFlags::NO_AUTH),
-        is_module: flags.contains(CommandFlags::MODULE),
-        has_module_defined_keys: flags.contains(CommandFlags::MODULE.union(CommandFlags::MOVABLE_KEYS)),
+        is_module,
+        unlisted_keys: has_unlisted_keys.then_some(assumed_permission),
+        tips,
+        affects_only_connection: flags.affect_only_connection(),
         key_specs,
         subcommands,
         nested_command_index: None,

@@ -35,14 +35,33 @@ pub struct KeyArg {
 
 /// The keys of a command, in the order in which Redis checks them. Up to eight need no allocation.
 #[derive(Clone, Debug, Default)]
-pub struct KeyArgs(SmallVec<KeyArg, 8>);
+pub struct KeyArgs {
+    keys: SmallVec<KeyArg, 8>,
+    is_incomplete: bool,
+}
 
 impl KeyArgs {
     pub(crate) fn push(&mut self, arg_index: usize, permission: KeyPermission) {
-        self.0.push(KeyArg { arg_index, permission });
+        self.keys.push(KeyArg { arg_index, permission });
+    }
+
+    /// Gives `permission` to each key that was found without one.
+    pub(crate) fn assume_permission(&mut self, permission: KeyPermission) {
+        for key in self.keys.iter_mut().filter(|key| key.permission == KeyPermission::NONE) {
+            key.permission = permission;
+        }
+    }
+
+    pub(crate) fn mark_incomplete(&mut self) {
+        self.is_incomplete = true;
+    }
+
+    /// Whether only the upstream can name all keys and their permissions. Those found are then a guess.
+    pub fn is_incomplete(&self) -> bool {
+        self.is_incomplete
     }
 
     pub fn as_slice(&self) -> &[KeyArg] {
-        &self.0
+        &self.keys
     }
 }

@@ -1,5 +1,6 @@
 //! Finds the keys of a command and the permissions that they need, using the key specifications from `COMMAND`.
 
+use super::command_info::is_lockgate_command;
 use super::custom_keys::CustomKeyFinder;
 use super::key_refs::{KeyArgs, KeyPermission};
 use crate::arguments::parse_integer;
@@ -55,6 +56,12 @@ impl KeySpec {
             b"variable_flags" => self.has_variable_flags = true,
             _ => {}
         }
+    }
+
+    /// Whether this specification can miss keys of a valid command.
+    fn is_partial(&self) -> bool {
+        let is_unknown = self.begin == BeginSearch::Unknown || self.find_keys == FindKeys::Unknown;
+        !self.is_not_key && (self.is_incomplete || is_unknown)
     }
 
     fn collect_keys(&self, args: &[&[u8]], keys: &mut KeyArgs) -> Result<(), KeySpecMismatch> {
@@ -113,21 +120,44 @@ pub(crate) struct KeyFinder {
     custom_finder: Option<CustomKeyFinder>,
     /// Whether the `COMMAND` key specifications are tried before the command-specific finder.
     uses_key_specs: bool,
+    /// Whether the command can have keys for which the server reports no specification at all.
+    has_unlisted_keys: bool,
+    /// Whether the specifications can miss keys of a valid command.
+    is_partial: bool,
+    /// The permission for keys that the command-specific finder locates without one.
+    assumed_permission: KeyPermission,
+    /// Lockgate implements the command, and rejects arguments that do not fit its specifications.
+    is_own: bool,
 }
 
 impl KeyFinder {
-    pub fn new(name: &str, specs: Vec<KeySpec>) -> Self {
-        let custom_finder = CustomKeyFinder::for_command(name);
+    /// `unlisted_keys` is set if the command has keys beyond `specs`, to the permission that they are assumed to need.
+    pub fn new(name: &str, specs: Vec<KeySpec>, unlisted_keys: Option<KeyPermission>) -> Self {
         let has_spec = specs.iter().any(|spec| !spec.is_not_key);
+        let has_partial_spec = specs.iter().any(KeySpec::is_partial);
+        let custom_finder = CustomKeyFinder::for_command(name).filter(|finder| finder.applies(has_partial_spec));
         // `variable_flags` affects permissions, not key positions. So a command with that flag but no custom finder (`DELEX`) can use its
-        // specs.
+        // specs, which have the strictest permissions.
         let uses_key_specs = has_spec && (custom_finder.is_none() || !specs.iter().any(|spec| spec.has_variable_flags));
-        KeyFinder { specs: specs.into(), custom_finder, uses_key_specs }
+        // Valkey also uses that flag for an option that can be repeated, of which a specification finds only the first.
+        let has_variable_option =
+            specs.iter().any(|spec| spec.has_variable_flags && matches!(spec.begin, BeginSearch::Keyword { .. }));
+        let partial_specs = specs.iter().filter(|spec| spec.is_partial());
+        let partial_permission = partial_specs.fold(KeyPermission::NONE, |all, spec| all.union(spec.permission));
+        KeyFinder {
+            specs: specs.into(),
+            custom_finder,
+            uses_key_specs,
+            has_unlisted_keys: unlisted_keys.is_some(),
+            is_partial: has_partial_spec || has_variable_option || unlisted_keys.is_some(),
+            assumed_permission: unlisted_keys.unwrap_or(partial_permission),
+            is_own: is_lockgate_command(name),
+        }
     }
 
     /// Whether the command can have keys at all.
     pub fn has_keys(&self) -> bool {
-        self.uses_key_specs || self.custom_finder.is_some()
+        self.uses_key_specs || self.custom_finder.is_some() || self.has_unlisted_keys
     }
 
     /// Finds the keys of a command with `count` arguments, of which only `seen` have arrived. `None` if more keys may follow. The returned
@@ -135,6 +165,9 @@ impl KeyFinder {
     pub fn find_in_partial_args(&self, seen: &[&[u8]], count: usize) -> Option<(KeyArgs, bool)> {
         if !self.has_keys() {
             return Some((KeyArgs::default(), false));
+        }
+        if self.is_partial {
+            return None;
         }
         if !self.uses_key_specs {
             return self.custom_finder.and_then(|custom_finder| custom_finder.find_in_partial_args(seen, count));
@@ -144,7 +177,7 @@ impl KeyFinder {
             let (BeginSearch::Index(first), FindKeys::Range { last, step, .. }) = (&spec.begin, spec.find_keys) else {
                 return None;
             };
-            let end = usize::try_from(first.saturating_add(last)).ok().filter(|_| last >= 0 && !spec.is_incomplete)?;
+            let end = usize::try_from(first.saturating_add(last)).ok().filter(|_| last >= 0)?;
             if end >= seen.len() || step < 1 {
                 return None;
             }
@@ -154,18 +187,27 @@ impl KeyFinder {
         Some((keys, false))
     }
 
-    /// Finds the keys in `args`. The result is empty if there are none, or if the arguments are invalid and the command will fail.
+    /// Finds the keys in `args`. A complete result is empty if there are none, or if the arguments are invalid and the command will fail.
     pub fn find(&self, args: &[&[u8]]) -> KeyArgs {
-        let mut keys = KeyArgs::default();
-        if self.uses_key_specs {
-            let mut specs = self.specs.iter().filter(|spec| !spec.is_not_key);
-            if specs.all(|spec| spec.collect_keys(args, &mut keys).is_ok()) {
-                return keys;
-            }
-            keys = KeyArgs::default();
+        let mut listed = KeyArgs::default();
+        let mut fits_specs = self.uses_key_specs && !self.has_unlisted_keys;
+        for spec in self.specs.iter().filter(|spec| self.uses_key_specs && !spec.is_not_key) {
+            fits_specs &= spec.collect_keys(args, &mut listed).is_ok();
         }
-        if let Some(custom_finder) = self.custom_finder {
-            custom_finder.find(args, &mut keys);
+        if !self.has_keys() || (fits_specs && (self.custom_finder.is_some() || !self.is_partial)) {
+            return listed;
+        }
+        let mut keys = KeyArgs::default();
+        let is_complete = match self.custom_finder {
+            Some(custom_finder) => custom_finder.find(args, &mut keys),
+            None => self.is_own || args.len() == 1,
+        };
+        keys.assume_permission(self.assumed_permission);
+        if !is_complete {
+            if self.is_partial && keys.as_slice().is_empty() {
+                keys = listed;
+            }
+            keys.mark_incomplete();
         }
         keys
     }
@@ -187,8 +229,59 @@ mod tests {
             begin,
             find_keys,
         };
-        let keys = KeyFinder::new("delex", vec![spec]).find(&[b"DELEX", b"key"]);
+        let keys = KeyFinder::new("delex", vec![spec], None).find(&[b"DELEX", b"key"]);
         assert_eq!(keys.as_slice(), [KeyArg { arg_index: 1, permission: KeyPermission::WRITE }]);
+    }
+
+    /// The keys of `line`, or `None` if the upstream must be asked.
+    fn keys_of<'a>(finder: &KeyFinder, line: &'a str) -> Option<Vec<(&'a str, KeyPermission)>> {
+        let words: Vec<&str> = line.split(' ').collect();
+        let keys = finder.find(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>());
+        let named = keys.as_slice().iter().map(|key| (words[key.arg_index], key.permission));
+        (!keys.is_incomplete()).then(|| named.collect())
+    }
+
+    fn read_spec(begin: BeginSearch, find_keys: FindKeys) -> KeySpec {
+        KeySpec { permission: KeyPermission::READ, begin, find_keys, ..KeySpec::default() }
+    }
+
+    #[test]
+    fn an_incomplete_specification_is_completed_only_for_known_options() {
+        let begin = BeginSearch::Keyword { keyword: (*b"STREAMS").into(), from: 4 };
+        let spec = KeySpec { is_incomplete: true, ..read_spec(begin, FindKeys::Range { last: -1, step: 1, limit: 2 }) };
+        let known = KeyFinder::new("xreadgroup", vec![spec.clone()], None);
+        let stream = Some(vec![("s", KeyPermission::READ)]);
+        assert_eq!(keys_of(&known, "XREADGROUP GROUP g c CLAIM 0 STREAMS s >"), stream);
+        assert_eq!(keys_of(&known, "XREADGROUP GROUP g c NEWER 0 STREAMS s >"), None);
+        for name in ["xnewer", "zunion"] {
+            assert_eq!(keys_of(&KeyFinder::new(name, vec![spec.clone()], None), "X 1 a"), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn exec_has_keys_only_on_a_server_with_conditions() {
+        assert!(!KeyFinder::new("exec", Vec::new(), None).has_keys());
+        let exec = KeyFinder::new("exec", vec![read_spec(BeginSearch::Unknown, FindKeys::Unknown)], None);
+        assert_eq!(keys_of(&exec, "EXEC"), Some(Vec::new()));
+        let both = vec![("a", KeyPermission::READ), ("b", KeyPermission::READ)];
+        assert_eq!(keys_of(&exec, "EXEC IFEQ a nx XX b"), Some(both));
+        assert_eq!(keys_of(&exec, "EXEC NX a IFGT b 1"), None);
+    }
+
+    #[test]
+    fn arguments_that_do_not_fit_the_specifications_leave_the_keys_unknown() {
+        let destination = read_spec(BeginSearch::Index(1), FindKeys::Range { last: 0, step: 1, limit: 0 });
+        let sources = read_spec(BeginSearch::Index(2), FindKeys::Range { last: -1, step: 1, limit: 0 });
+        assert_eq!(keys_of(&KeyFinder::new("pfmerge", vec![destination, sources], None), "PFMERGE a"), None);
+    }
+
+    #[test]
+    fn a_fixed_range_does_not_hide_movable_keys() {
+        let first = read_spec(BeginSearch::Index(1), FindKeys::Range { last: 0, step: 1, limit: 0 });
+        let finder = |name| KeyFinder::new(name, vec![first.clone()], Some(KeyPermission::READ_WRITE));
+        let both = vec![("a", KeyPermission::READ), ("b", KeyPermission::WRITE)];
+        assert_eq!(keys_of(&finder("sort"), "SORT a STORE b"), Some(both));
+        assert_eq!(keys_of(&finder("some.module"), "SOME.MODULE a b"), None);
     }
 
     #[test]

@@ -7,10 +7,10 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use super::auth::{
-    AccountOutcome, UNAUTHENTICATED_LIMITS, authorize_reserved, check_auth_required, forward_stateless,
-    forward_stateless_with, handle_account_command, run_auth, run_hello, run_reset, run_select,
+    AccountOutcome, UNAUTHENTICATED_LIMITS, authorize_reserved, authorize_serially, check_auth_required,
+    forward_stateless, forward_stateless_with, handle_account_command, run_auth, run_hello, run_reset, run_select,
 };
-use super::backend::{Admission, CommandKind, SendCommand, Ticket, is_write_command};
+use super::backend::{Admission, CommandKind, SendCommand, Ticket, is_conditional_exec, is_write_command};
 use super::client::{DelayedOutput, Prerequisite};
 use super::commands::{
     RESERVED_CHANNEL_ERROR, answer_sentinel_discovery, forward_serially_on_dedicated, handle_address_command,
@@ -72,7 +72,7 @@ pub async fn run_serially(
         return Ok(());
     }
     let db = conn.dedicated().map_or(conn.key().db, |dedicated| dedicated.effective_db(conn.key().db));
-    let mut frame = match conn.auth.authorizer().authorize(&command, frame, db) {
+    let mut frame = match authorize_serially(conn, &command, frame, db).await? {
         Ok(frame) => frame,
         Err(refusal) => return Box::pin(reply_denied(conn, &refusal, &command)).await,
     };
@@ -164,6 +164,13 @@ async fn route_serial_command(
         }
         WritePlan::Observe(observation) => return Box::pin(forward_observed(conn, locks, serial, observation)).await,
         _ => {}
+    }
+    if is_conditional_exec(name, frame) {
+        let sender = Sender { client: &conn.client, auth: &conn.auth, filter: &filter, dedicated: conn.dedicated() };
+        let reads = locks.plan_conditions(&sender, command);
+        if let Some(queued) = conn.dedicated_mut().and_then(DedicatedBackend::queued_writes) {
+            reads.into_iter().for_each(|read| queued.add(read, 0));
+        }
     }
     if conn.dedicated().is_some_and(|dedicated| dedicated.is_observed_exec(name)) {
         return Box::pin(exec_observed(conn, locks, serial)).await;

@@ -1,4 +1,5 @@
-//! Redis' arity check, and its error messages for a wrong arity and an unknown command. The messages have no leading `-`.
+//! Redis' arity check, and its error messages for a wrong arity and an unknown command, and what its errors do to a transaction.
+//! The messages have no leading `-`.
 
 use std::fmt::Display;
 
@@ -28,4 +29,15 @@ pub fn unknown_command_error(args: &[&[u8]], preview: fn(&[u8], usize) -> Vec<u8
         quoted.extend([b"'", preview(arg, ERROR_QUOTE_MAX_BYTES - quoted.len()).as_slice(), b"' "].concat());
     }
     [b"ERR unknown command '", name.as_slice(), b"', with args beginning with: ", &quoted].concat()
+}
+
+/// Whether `error` comes from a command that runs immediately inside a transaction and does not abort it. Its first 16 bytes suffice.
+pub fn is_non_aborting_error(error: &[u8]) -> bool {
+    error.starts_with(b"ERR MULTI calls") || error.starts_with(b"ERR WATCH inside")
+}
+
+/// Whether an `EXEC` that has got `error` has discarded the transaction and its watches. A cluster's own errors do so without saying it.
+pub fn is_discarding_error(error: &[u8]) -> bool {
+    const CODES: [&[u8]; 6] = [b"EXECABORT", b"CROSSSLOT", b"MOVED ", b"ASK ", b"TRYAGAIN", b"CLUSTERDOWN"];
+    CODES.iter().any(|code| error.starts_with(code))
 }

@@ -7,7 +7,7 @@ pub struct CommandFlags(u16);
 impl CommandFlags {
     pub(crate) const NONE: CommandFlags = CommandFlags(0);
     pub(crate) const WRITE: CommandFlags = CommandFlags(1);
-    pub(crate) const READONLY: CommandFlags = CommandFlags(1 << 1);
+    pub const READONLY: CommandFlags = CommandFlags(1 << 1);
     /// The key positions depend on other arguments; `COMMAND GETKEYS` finds them.
     pub const MOVABLE_KEYS: CommandFlags = CommandFlags(1 << 2);
     pub(crate) const BLOCKING: CommandFlags = CommandFlags(1 << 3);
@@ -29,6 +29,11 @@ impl CommandFlags {
     /// Whether all flags in `other` are set.
     pub const fn contains(self, other: CommandFlags) -> bool {
         self.0 & other.0 == other.0
+    }
+
+    /// Whether a command with these flags neither uses data nor administers the server. A module's flags are too sparse to tell.
+    pub const fn affect_only_connection(self) -> bool {
+        !self.intersects(Self::WRITE.union(Self::READONLY).union(Self::ADMIN).union(Self::PUBSUB).union(Self::MODULE))
     }
 
     /// Whether any flag in `other` is set.

@@ -4,10 +4,14 @@ use super::announced::TopologyQuery;
 use super::scan::ClusterScanCursor;
 use super::state::ClusterState;
 use crate::wire::{info_field, integer_reply, parse_number};
+use lockgate_acl::ResponsePolicy;
 use lockgate_config::url::Address;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame::{self, decode};
 use lockgate_resp::protocol::reply::ReplyScanner;
+
+const UNMERGEABLE_ERROR: &[u8] =
+    b"-ERR the command has run on the masters of the cluster, but their replies are no integers and cannot be combined\r\n";
 
 /// Replies, each with the node that sent it.
 pub(super) type NodeReplies = Vec<(Option<Address>, Vec<u8>)>;
@@ -17,12 +21,16 @@ pub(super) type NodeReplies = Vec<(Option<Address>, Vec<u8>)>;
 pub(super) enum MergeStrategy {
     /// All replies are equal: returns the first, or the first error.
     FirstUnlessError,
+    /// This and the next four combine integers, or arrays of them element by element.
     Sum,
+    Min,
+    Max,
+    LogicalAnd,
+    LogicalOr,
     /// Rebuilds one array in the original key order, as for `MGET`. Holds the target indices of each reply's elements.
     ByPosition(Vec<Vec<usize>>),
+    /// Joins arrays, sets or maps. Of other replies, returns the first.
     Concat,
-    /// Arrays of 0 and 1: an element is 1 only if it is 1 in every reply.
-    LogicalAnd,
     /// Arrays of names and counts: adds the counts of each name.
     SumByName,
     AnyNonNil,
@@ -36,6 +44,20 @@ pub(super) enum MergeStrategy {
     Announce(TopologyQuery),
     /// `SCAN`: replaces the node's cursor in the reply with a cluster-wide cursor.
     Scan(ClusterScanCursor),
+}
+
+impl From<ResponsePolicy> for MergeStrategy {
+    fn from(policy: ResponsePolicy) -> MergeStrategy {
+        match policy {
+            ResponsePolicy::OneSucceeded => MergeStrategy::FirstSuccess,
+            ResponsePolicy::AllSucceeded | ResponsePolicy::Special => MergeStrategy::FirstUnlessError,
+            ResponsePolicy::LogicalAnd => MergeStrategy::LogicalAnd,
+            ResponsePolicy::LogicalOr => MergeStrategy::LogicalOr,
+            ResponsePolicy::Min => MergeStrategy::Min,
+            ResponsePolicy::Max => MergeStrategy::Max,
+            ResponsePolicy::Sum => MergeStrategy::Sum,
+        }
+    }
 }
 
 impl MergeStrategy {
@@ -63,9 +85,11 @@ impl MergeStrategy {
         let mut replies: Vec<Vec<u8>> = parts.into_iter().map(|(_, reply)| reply).collect();
         match self {
             MergeStrategy::SlowlogEntries(count) => merge_slowlogs(&replies, count),
-            MergeStrategy::Sum | MergeStrategy::SlowlogLen => {
-                integer_reply(replies.iter().filter_map(|reply| decode(reply).ok()?.as_integer()).sum::<i64>())
-            }
+            MergeStrategy::Sum | MergeStrategy::SlowlogLen => aggregate(&replies, i64::saturating_add),
+            MergeStrategy::Min => aggregate(&replies, i64::min),
+            MergeStrategy::Max => aggregate(&replies, i64::max),
+            MergeStrategy::LogicalAnd => aggregate(&replies, |one, other| i64::from(one != 0 && other != 0)),
+            MergeStrategy::LogicalOr => aggregate(&replies, |one, other| i64::from(one != 0 || other != 0)),
             MergeStrategy::ByPosition(positions) => {
                 let mut all: Vec<&[u8]> = vec![b"$-1\r\n"; positions.iter().map(Vec::len).sum()];
                 for (reply, positions) in replies.iter().zip(positions) {
@@ -73,11 +97,7 @@ impl MergeStrategy {
                 }
                 encode_array(all)
             }
-            MergeStrategy::Concat => encode_array(replies.iter().flat_map(|reply| elements(reply)).collect()),
-            MergeStrategy::LogicalAnd => {
-                let all_set = |column: Vec<i64>| integer_reply(u8::from(column.iter().all(|number| *number == 1)));
-                encode_array(integer_columns(&replies).map(all_set).collect())
-            }
+            MergeStrategy::Concat => concatenate(&replies),
             MergeStrategy::SumByName => {
                 let first = replies.first().map(|reply| elements(reply)).unwrap_or_default();
                 let merged = first.iter().zip(integer_columns(&replies)).enumerate().map(|(index, (name, counts))| {
@@ -104,6 +124,34 @@ pub(super) fn encode_array(elements: Vec<impl AsRef<[u8]>>) -> Vec<u8> {
     frame::write_array_header(elements.len(), &mut out);
     elements.iter().for_each(|element| out.extend_from_slice(element.as_ref()));
     out
+}
+
+/// Combines integer replies, or arrays of integers element by element.
+fn aggregate(replies: &[Vec<u8>], combine: fn(i64, i64) -> i64) -> Vec<u8> {
+    let fold = |values: Vec<&[u8]>| {
+        let numbers: Option<Vec<i64>> = values.into_iter().map(|value| decode(value).ok()?.as_integer()).collect();
+        numbers?.into_iter().reduce(combine).map(integer_reply)
+    };
+    let merged = if replies.iter().all(|reply| reply.starts_with(b"*")) {
+        let rows: Vec<Vec<&[u8]>> = replies.iter().map(|reply| elements(reply)).collect();
+        let width = rows.iter().map(Vec::len).max().unwrap_or(0);
+        let column = |at: usize| fold(rows.iter().map(|row| row.get(at).copied()).collect::<Option<_>>()?);
+        (0..width).map(column).collect::<Option<Vec<_>>>().map(encode_array)
+    } else {
+        fold(replies.iter().map(Vec::as_slice).collect())
+    };
+    merged.unwrap_or_else(|| UNMERGEABLE_ERROR.to_vec())
+}
+
+fn concatenate(replies: &[Vec<u8>]) -> Vec<u8> {
+    let Some(first) = replies.first() else { return Vec::new() };
+    let Some(&kind @ (b'*' | b'~' | b'%')) = first.first() else { return first.clone() };
+    let of_kind = replies.iter().filter(|reply| reply.first() == Some(&kind));
+    let all: Vec<&[u8]> = of_kind.flat_map(|reply| elements(reply)).collect();
+    let count = if kind == b'%' { all.len() / 2 } else { all.len() };
+    let mut merged = format!("{}{count}\r\n", char::from(kind)).into_bytes();
+    all.iter().for_each(|element| merged.extend_from_slice(element));
+    merged
 }
 
 /// Merges the masters' slow logs by timestamp. Entries from the same second keep their order within each master.
@@ -257,6 +305,18 @@ mod tests {
         );
         assert_eq!(merged(MergeStrategy::AnyNonNil, &["$-1\r\n", "$1\r\nk\r\n"]), "$1\r\nk\r\n");
         assert_eq!(merged(MergeStrategy::AnyNonNil, &["$-1\r\n", "$-1\r\n"]), "$-1\r\n");
+    }
+
+    #[test]
+    fn replies_are_merged_as_tips_say() {
+        let by_tip = |policy: ResponsePolicy, parts: &[&str]| merged(policy.into(), parts);
+        assert_eq!(by_tip(ResponsePolicy::Min, &[":3\r\n", ":2\r\n"]), ":2\r\n");
+        assert_eq!(by_tip(ResponsePolicy::Max, &["*2\r\n:3\r\n:0\r\n", "*2\r\n:2\r\n:1\r\n"]), "*2\r\n:3\r\n:1\r\n");
+        assert_eq!(by_tip(ResponsePolicy::LogicalOr, &[":0\r\n", ":1\r\n"]), ":1\r\n");
+        assert!(by_tip(ResponsePolicy::Sum, &[":1\r\n", "+OK\r\n"]).starts_with("-ERR"));
+        assert_eq!(merged(MergeStrategy::Concat, &["+OK\r\n", "+OK\r\n"]), "+OK\r\n");
+        let maps = ["%1\r\n+a\r\n:1\r\n", "%1\r\n+b\r\n:2\r\n"];
+        assert_eq!(merged(MergeStrategy::Concat, &maps), "%2\r\n+a\r\n:1\r\n+b\r\n:2\r\n");
     }
 
     #[test]

@@ -20,6 +20,7 @@ mod route;
 mod scan;
 pub mod slot;
 pub mod state;
+mod state_commands;
 mod stream;
 pub mod written;
 

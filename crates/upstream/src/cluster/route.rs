@@ -8,7 +8,7 @@ use super::renewal_scripts::split_renewal;
 use super::slot::Slot;
 use crate::links::upstream_info::UpstreamInfo;
 use crate::wire::{command_bytes, parse_number};
-use lockgate_acl::{Catalog, CommandLookup};
+use lockgate_acl::{Catalog, RequestPolicy, ResponsePolicy, Tips};
 use lockgate_resp::commands::{CommandEntry, CommandFlags};
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
@@ -66,8 +66,13 @@ pub fn slot_of_command(known: &UpstreamInfo, command: &[u8], frame: &RequestFram
 pub fn stays_in_slot(known: &UpstreamInfo, command: &[u8], frame: &RequestFrame, slot: &mut Option<Slot>) -> bool {
     match route_command(known, command, frame) {
         Route::Slot(own) => *slot.get_or_insert(own) == own,
-        route => route == Route::DefaultNode,
+        route => route == Route::DefaultNode && !has_unknown_keys(known, &args(command).collect::<Vec<_>>()),
     }
+}
+
+/// Whether the command table may miss keys of `argv`, so that only a master can tell its slot.
+pub(super) fn has_unknown_keys(known: &UpstreamInfo, argv: &[&[u8]]) -> bool {
+    known.acl_catalog.command_with_unknown_keys(argv).is_some()
 }
 
 pub(super) fn route_command(known: &UpstreamInfo, command: &[u8], frame: &RequestFrame) -> Route {
@@ -88,15 +93,16 @@ pub(super) fn route_command(known: &UpstreamInfo, command: &[u8], frame: &Reques
         return Route::Slot(Slot::for_key(key));
     }
     let argv: Vec<&[u8]> = args(command).collect();
-    if let Some((step, merge)) = multi_key_split_rule(name, argv.len()) {
-        return split_by_slot(&argv, step, merge);
+    let described = known.acl_catalog.find_command(&argv);
+    let tips = described.map(|command| command.tips).unwrap_or_default();
+    if let Some(rule) = entry.and_then(|entry| SplitRule::of(entry, tips, argv.len())) {
+        return split_by_slot(&argv, rule);
     }
-    if let Some(first) = first_key(&known.acl_catalog, &argv) {
-        return Route::Slot(Slot::for_key(first));
-    }
-    match entry.and_then(|entry| argv.get(position(entry.first_key)?)) {
+    // If the table misses a command's keys, the master that gets it names their slot in a redirect.
+    let first_key = described.and_then(|command| Some(command.keys(&argv).as_slice().first()?.arg_index));
+    match first_key.or_else(|| position(entry?.first_key)).and_then(|at| argv.get(at)) {
         Some(key) => Route::Slot(Slot::for_key(key)),
-        None => route_keyless(name, &argv),
+        None => route_keyless(name, &argv, tips),
     }
 }
 
@@ -112,31 +118,48 @@ fn routing_key<'a>(name: &str, command: &'a [u8], count: u32) -> Option<&'a [u8]
 
 /// The keys in `argv`; empty if `catalog` does not know the command.
 pub(super) fn command_keys<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Vec<&'a [u8]> {
-    let CommandLookup::Command(id) = catalog.find(argv) else { return Vec::new() };
-    catalog.command(id).keys(argv).as_slice().iter().filter_map(|key| argv.get(key.arg_index).copied()).collect()
+    let Some(command) = catalog.find_command(argv) else { return Vec::new() };
+    command.keys(argv).as_slice().iter().filter_map(|key| argv.get(key.arg_index).copied()).collect()
 }
 
-fn first_key<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Option<&'a [u8]> {
-    let CommandLookup::Command(id) = catalog.find(argv) else { return None };
-    let keys = catalog.command(id).keys(argv);
-    argv.get(keys.as_slice().first()?.arg_index).copied()
+/// How a command with the keys of several slots is split.
+#[derive(Clone, Copy)]
+struct SplitRule {
+    /// The number of arguments for each key.
+    step: usize,
+    /// `None` if the reply has an element for each key.
+    response: Option<ResponsePolicy>,
 }
 
-/// Builds the merge strategy for a split command, given the original key indices of each sub-command.
-type MergeStrategyFactory = fn(Vec<Vec<usize>>) -> MergeStrategy;
+impl SplitRule {
+    fn of(entry: &CommandEntry, tips: Tips, arg_count: usize) -> Option<SplitRule> {
+        let response = match &*entry.name {
+            // Redis 7.0 gives it the tip, but its parts would set some keys although another exists.
+            "msetnx" => return None,
+            _ if tips.request == Some(RequestPolicy::MultiShard) => tips.response,
+            // Servers before Redis 7.0 give no tips.
+            "mget" => None,
+            "del" | "unlink" | "exists" | "touch" => Some(ResponsePolicy::Sum),
+            "mset" => Some(ResponsePolicy::AllSucceeded),
+            _ => return None,
+        };
+        // An option beside the keys, such as the `NX` of `MSETEX`, concerns all of them at once.
+        let has_only_keys =
+            entry.first_key == 1 && entry.last_key == -1 && !entry.flags.contains(CommandFlags::MOVABLE_KEYS);
+        let step = usize::try_from(entry.key_step).ok().filter(|step| *step > 0)?;
+        let can_merge = response != Some(ResponsePolicy::Special);
+        (has_only_keys && can_merge && (arg_count - 1).is_multiple_of(step)).then_some(SplitRule { step, response })
+    }
 
-/// For a multi-key command that can be split: its arguments per key, and how the replies are merged.
-fn multi_key_split_rule(name: &str, arg_count: usize) -> Option<(usize, MergeStrategyFactory)> {
-    match name {
-        "mget" => Some((1, MergeStrategy::ByPosition)),
-        "del" | "unlink" | "exists" | "touch" => Some((1, |_| MergeStrategy::Sum)),
-        "mset" if arg_count % 2 == 1 => Some((2, |_| MergeStrategy::FirstUnlessError)),
-        _ => None,
+    /// `positions` has the original key indices of each sub-command.
+    fn merge(self, positions: Vec<Vec<usize>>) -> MergeStrategy {
+        self.response.map_or(MergeStrategy::ByPosition(positions), MergeStrategy::from)
     }
 }
 
 /// Splits a multi-key command by slot. Keys of the same slot stay together and keep their order.
-fn split_by_slot(argv: &[&[u8]], step: usize, merge: MergeStrategyFactory) -> Route {
+fn split_by_slot(argv: &[&[u8]], rule: SplitRule) -> Route {
+    let step = rule.step;
     let Some((name, rest)) = argv.split_first() else { return Route::DefaultNode };
     let mut positions: HashMap<Slot, usize> = HashMap::new();
     let mut groups: Vec<(Slot, Vec<usize>)> = Vec::new();
@@ -157,19 +180,20 @@ fn split_by_slot(argv: &[&[u8]], step: usize, merge: MergeStrategyFactory) -> Ro
                 let argv: Vec<&[u8]> = std::iter::once(name).chain(keys).copied().collect();
                 (*slot, command_bytes(&argv))
             });
-            Route::Split(parts.collect(), merge(groups.iter().map(|(_, positions)| positions.clone()).collect()))
+            Route::Split(parts.collect(), rule.merge(groups.iter().map(|(_, positions)| positions.clone()).collect()))
         }
     }
 }
 
 /// Splits a multi-key command into one command per key, for a slot that is migrating.
-pub(super) fn split_per_key(command: &[u8]) -> Option<(CommandsBySlot, MergeStrategy)> {
+pub(super) fn split_per_key(known: &UpstreamInfo, command: &[u8]) -> Option<(CommandsBySlot, MergeStrategy)> {
     let argv: Vec<&[u8]> = args(command).collect();
     let (name, rest) = argv.split_first()?;
-    let (step, merge) = multi_key_split_rule(&String::from_utf8_lossy(name).to_ascii_lowercase(), argv.len())?;
+    let tips = known.acl_catalog.find_command(&argv).map(|command| command.tips).unwrap_or_default();
+    let rule = SplitRule::of(known.table.find(name)?, tips, argv.len())?;
     let encode = |part: &[&[u8]]| (Slot::for_key(part[0]), command_bytes(&[&[*name], part].concat()));
-    let parts: CommandsBySlot = rest.chunks(step).map(encode).collect();
-    (parts.len() > 1).then(|| (parts, merge((0..rest.len()).map(|position| vec![position]).collect())))
+    let parts: CommandsBySlot = rest.chunks(rule.step).map(encode).collect();
+    (parts.len() > 1).then(|| (parts, rule.merge((0..rest.len()).map(|position| vec![position]).collect())))
 }
 
 /// The script call `command` without its further keys; `None` if it has none.
@@ -180,24 +204,49 @@ pub(super) fn with_first_key_only(command: &[u8]) -> Option<Vec<u8>> {
     Some(command_bytes(&[&[*name, *script, b"1", *first_key], rest.get(further_keys..)?].concat()))
 }
 
-fn route_keyless(name: &str, argv: &[&[u8]]) -> Route {
+/// The commands named here need more than their tips say.
+fn route_keyless(name: &str, argv: &[&[u8]], tips: Tips) -> Route {
     let subcommand =
         argv.get(1).map(|subcommand| String::from_utf8_lossy(subcommand).to_ascii_lowercase()).unwrap_or_default();
     match (name, &*subcommand) {
-        ("dbsize", _) => Route::AllMasters(MergeStrategy::Sum),
-        ("keys", _) | ("pubsub", "shardchannels") => Route::AllMasters(MergeStrategy::Concat),
         ("pubsub", "shardnumsub") => Route::AllMasters(MergeStrategy::SumByName),
         ("randomkey", _) => Route::AllMasters(MergeStrategy::AnyNonNil),
         ("scan", _) => Route::Scan,
         ("info", _) => Route::AllMasters(MergeStrategy::Info),
-        ("slowlog", "len") => Route::AllMasters(MergeStrategy::SlowlogLen),
-        ("slowlog", "get") => {
+        ("slowlog" | "commandlog", "len") => Route::AllMasters(MergeStrategy::SlowlogLen),
+        ("slowlog" | "commandlog", "get") => {
             // `SLOWLOG GET` returns 10 entries by default and all for -1. The masters reject invalid counts.
             let count = argv.get(2).map_or(Some(10), |arg| parse_number(arg));
             Route::AllMasters(MergeStrategy::SlowlogEntries(count.unwrap_or(usize::MAX)))
         }
-        ("script", "exists") => Route::AllMasters(MergeStrategy::LogicalAnd),
-        ("script" | "function", "kill") => Route::AllMasters(MergeStrategy::FirstSuccess),
+        ("client", "kill" | "unblock") => Route::ClientControl(argv[1..].iter().map(|arg| arg.to_vec()).collect()),
+        ("cluster", "countkeysinslot" | "getkeysinslot") => {
+            let number = argv.get(2).and_then(|arg| parse_number(arg));
+            number.and_then(Slot::from_number).map_or(Route::DefaultNode, Route::Slot)
+        }
+        ("cluster", _) if let Some(query) = TopologyQuery::parse(&subcommand) => {
+            Route::AuthorizeAndReply(MergeStrategy::Announce(query))
+        }
+        // `READONLY` and the like are no-ops, because Lockgate sends every command to a master.
+        ("readonly" | "readwrite" | "asking", _) if argv.len() == 1 => Route::LocalReply(b"+OK\r\n"),
+        // One master shows that the cluster answers. The session or the cluster connection applies the others to the client.
+        ("ping" | "wait" | "waitaof", _) | ("client", "setname" | "setinfo") => Route::DefaultNode,
+        // Reports about one server, which cannot be combined.
+        ("latency" | "memory" | "function", _) if tips.response == Some(ResponsePolicy::Special) => Route::DefaultNode,
+        _ if tips.request == Some(RequestPolicy::AllMasters) => {
+            Route::AllMasters(tips.response.map_or(MergeStrategy::Concat, MergeStrategy::from))
+        }
+        _ => merge_without_tips(name, &subcommand).map_or(Route::DefaultNode, Route::AllMasters),
+    }
+}
+
+/// The commands for all masters that have no such tip, on any server or on those before Redis 7.0.
+fn merge_without_tips(name: &str, subcommand: &str) -> Option<MergeStrategy> {
+    Some(match (name, subcommand) {
+        ("dbsize", _) => MergeStrategy::Sum,
+        ("keys", _) | ("pubsub", "shardchannels") => MergeStrategy::Concat,
+        ("script", "exists") => MergeStrategy::LogicalAnd,
+        ("script" | "function", "kill") => MergeStrategy::FirstSuccess,
         ("flushall" | "flushdb" | "bgsave" | "bgrewriteaof" | "save", _)
         | ("script", "load" | "flush")
         | ("function", "load" | "delete" | "flush" | "restore")
@@ -205,18 +254,9 @@ fn route_keyless(name: &str, argv: &[&[u8]]) -> Route {
         | ("acl", "setuser" | "deluser" | "load" | "save")
         | ("slowlog" | "latency" | "commandlog", "reset")
         | ("memory", "purge")
-        | ("client", "pause" | "unpause") => Route::AllMasters(MergeStrategy::FirstUnlessError),
-        ("client", "kill" | "unblock") => Route::ClientControl(argv[1..].iter().map(|arg| arg.to_vec()).collect()),
-        ("cluster", "countkeysinslot" | "getkeysinslot") => {
-            let number = argv.get(2).and_then(|arg| parse_number(arg));
-            number.and_then(Slot::from_number).map_or(Route::DefaultNode, Route::Slot)
-        }
-        ("cluster", _) => TopologyQuery::parse(&subcommand)
-            .map_or(Route::DefaultNode, |query| Route::AuthorizeAndReply(MergeStrategy::Announce(query))),
-        // `READONLY` and the like are no-ops, because Lockgate sends every command to a master.
-        ("readonly" | "readwrite" | "asking", _) if argv.len() == 1 => Route::LocalReply(b"+OK\r\n"),
-        _ => Route::DefaultNode,
-    }
+        | ("client", "pause" | "unpause") => MergeStrategy::FirstUnlessError,
+        _ => return None,
+    })
 }
 
 #[cfg(test)]

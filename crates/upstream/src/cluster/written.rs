@@ -76,7 +76,7 @@ impl WrittenSlots {
             _ => match route_command(known, command, frame) {
                 Route::Slot(slot) => self.add(slot),
                 Route::Split(parts, _) => parts.iter().for_each(|(slot, _)| self.add(*slot)),
-                Route::AllMasters(_) if is_keyspace_write(name) => self.add_all(),
+                Route::AllMasters(_) if is_keyspace_write(known, name) => self.add_all(),
                 _ => {}
             },
         }
@@ -121,6 +121,6 @@ impl WrittenSlots {
 }
 
 /// Whether a command that runs on all masters is replicated.
-fn is_keyspace_write(name: &[u8]) -> bool {
-    ["flushall", "flushdb", "function"].iter().any(|write| name.eq_ignore_ascii_case(write.as_bytes()))
+fn is_keyspace_write(known: &UpstreamInfo, name: &[u8]) -> bool {
+    known.table.find(name).is_some_and(|entry| entry.is_write() || &*entry.name == "function")
 }

@@ -6,6 +6,7 @@ use super::account::client_info_line;
 use super::admission::{switch_upstream_identity, sync_upstream_identity};
 use super::parse::{HelloCommand, HelloOption, auth_credentials};
 use super::recheck::reauthorize_transaction;
+use super::unknown_keys::ask_for_keys;
 use super::upstream_user;
 use crate::session::commands::{LocalReply, execute_acl_command, not_in_multi_error, not_while_subscribed_error};
 use crate::session::{Connection, Disconnected, SerialError, SerialResult};
@@ -117,7 +118,13 @@ async fn log_in(conn: &mut Connection, argv: &[&[u8]]) -> SerialResult {
 }
 
 async fn run_acl(conn: &mut Connection, argv: &[&[u8]]) -> Result<(), Disconnected> {
-    let LocalReply { reply, closes_connection } = execute_acl_command(conn.info(), &conn.auth, argv);
+    let keys = match argv {
+        [_, subcommand, _user, tested @ ..] if subcommand.eq_ignore_ascii_case(b"dryrun") => {
+            ask_for_keys(conn, tested).await?.unwrap_or_default()
+        }
+        _ => None,
+    };
+    let LocalReply { reply, closes_connection } = execute_acl_command(conn.info(), &conn.auth, argv, keys.as_ref());
     conn.send_reply(&reply);
     if let Some(deluser) =
         conn.auth.account().and_then(|account| account.user_store.outdated_mirror_users.take_deluser_for_deleted())

@@ -9,6 +9,7 @@ mod probes;
 mod protected_mode;
 mod recheck;
 mod reserved;
+mod unknown_keys;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ pub use self::parse::{
 pub use self::probes::ProbeError;
 pub use self::protected_mode::enforce_protected_mode;
 pub use self::reserved::{authorize_reserved, finish_streamed_reserved, may_stream_reserved_key};
+pub use self::unknown_keys::authorize_serially;
 use super::backend::SessionChange;
 use super::error::{SerialError, SerialResult};
 use crate::clients::{AuthRecord, ClientInfo};

@@ -1,9 +1,10 @@
 //! Authorizes the commands of an open transaction again if permissions have changed since they were queued.
 
+use super::authorize_serially;
 use super::parse::selected_db;
 use crate::session::backend::{AclRecheckState, CommandEffect, EXEC_MARKER_COMMAND, ReplyMode};
 use crate::session::commands::{forward_serially_on_dedicated, queue_info_or_role};
-use crate::session::{Backend, Connection, DedicatedBackend, SerialResult};
+use crate::session::{Backend, Connection, DedicatedBackend, SerialError, SerialResult};
 use crate::wire::parse_request_frame;
 use lockgate_acl::{AuthorizedFrame, Refusal};
 use lockgate_resp::protocol::args::args;
@@ -33,13 +34,15 @@ pub async fn reauthorize_transaction(conn: &mut Connection) -> SerialResult<bool
     if auth.uses_mirror_user() && queued.iter().any(|command| authorizer.is_checked_upstream(command)) {
         return Ok(abort_transaction(dedicated, "permissions have changed since a script was queued"));
     }
-    let (mut db, databases) = (auth.key().db, auth.account().map_or(0, |account| account.permissions.database_count()));
-    let mut authorize = |command: &[u8]| {
-        let decision = authorizer.authorize(command, parse_request_frame(command)?, db);
+    let mut db = auth.key().db;
+    let databases = auth.account().map_or(0, |account| account.permissions.database_count());
+    let mut decisions = AclDecisions::new();
+    for command in &queued {
+        let Some(frame) = parse_request_frame(command) else { continue };
+        decisions.push((command, authorize_serially(conn, command, frame, db).await?));
         db = selected_db(&args(command).take(3).collect::<Vec<_>>(), databases).unwrap_or(db);
-        Some(decision)
-    };
-    let decisions: Vec<_> = queued.iter().filter_map(|command| Some((command, authorize(command)?))).collect();
+    }
+    let Some(dedicated) = conn.dedicated_mut() else { return Err(SerialError::Disconnected) };
     let Some(first) = decisions.iter().find_map(|(_, decision)| decision.as_ref().err()) else { return Ok(false) };
     // Queuing the commands again would lose watched keys and lock key snapshots, and would re-enable replies that the client turned off.
     let modes = dedicated.modes();

@@ -35,11 +35,7 @@ pub async fn authorize_reserved(conn: &mut Connection, command: &[u8]) -> Serial
         // The client sees an outage as it does for any other command.
         Err(ProbeError::Call(error)) if conn.dedicated().is_none() => return Err(error.into()),
         Err(error) => {
-            return Ok(Some(Refusal {
-                error_text: error.into_text(),
-                log_entry: None,
-                exec_time_error: String::new(),
-            }));
+            return Ok(Some(Refusal { error_text: error.into_text(), ..Refusal::default() }));
         }
     };
     let (reason, name, text) = match (&used, denied) {
@@ -50,11 +46,7 @@ pub async fn authorize_reserved(conn: &mut Connection, command: &[u8]) -> Serial
     if conn.auth.account().is_none() {
         conn.auth.audit(&AuditEvent::denied(argv[0], text.as_bytes()), conn.auth.user());
     }
-    Ok(Some(Refusal {
-        error_text: text.into(),
-        log_entry: Some((reason, name.to_vec())),
-        exec_time_error: String::new(),
-    }))
+    Ok(Some(Refusal { error_text: text.into(), log_entry: Some((reason, name.to_vec())), ..Refusal::default() }))
 }
 
 /// The first key, channel or pattern that the user may not use.

@@ -35,6 +35,7 @@ use lockgate_upstream::link::dedicated::DedicatedLink;
 pub const EXEC_MARKER_COMMAND: &[u8] = b"*4\r\n$4\r\nAUTH\r\n$0\r\n\r\n$0\r\n\r\n$0\r\n\r\n";
 /// A command that every server rejects, without side effects.
 pub const FAILING_COMMAND: &[u8] = b"*1\r\n$6\r\nCLIENT\r\n";
+const UNWATCH_COMMAND: &[u8] = b"*1\r\n$7\r\nUNWATCH\r\n";
 /// A write that changes no data. It makes `WAIT` cover earlier writes on shared links, and tests whether writes are paused.
 pub const NOOP_WRITE: &[u8] = b"*3\r\n$7\r\nPUBLISH\r\n$13\r\nlockgate:wait\r\n$0\r\n\r\n";
 
@@ -362,11 +363,12 @@ impl DedicatedBackend {
 
     /// Answers `command` with its ACL denial, which affects an open transaction as the upstream's own denial would.
     pub fn deny_by_acl(&mut self, refusal: &Refusal, command: &[u8]) {
-        // A denied `EXEC` ends the transaction.
-        match args(command).next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec")) {
-            true => self.discard_transaction(error_reply(&refusal.error_text)),
-            false => self.reject_command(error_reply(&refusal.error_text)),
+        if !args(command).next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec")) {
+            return self.reject_command(error_reply(&refusal.error_text));
         }
+        // A denied `EXEC` ends the transaction, and clears the watches even outside one.
+        self.discard_transaction(error_reply(&refusal.error_text));
+        self.send(UNWATCH_COMMAND, ExpectedReply::Ignore);
     }
 
     /// Records a client command of the open transaction, so that it can be authorized again if permissions change.
@@ -384,6 +386,7 @@ impl DedicatedBackend {
 
     /// Discards the open transaction. The client gets `reply` instead of the upstream's.
     pub fn discard_transaction(&mut self, reply: Vec<u8>) {
+        self.queued_writes = None;
         self.record_for_acl_recheck(ConnectionEffect::Discard, DISCARD_COMMAND, &[]);
         self.send(DISCARD_COMMAND, ExpectedReply::Discarded(reply.into()));
     }

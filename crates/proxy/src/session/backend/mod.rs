@@ -14,7 +14,7 @@ pub use self::acl_recheck::AclRecheckState;
 pub use self::dedicated::{
     DedicatedBackend, EXEC_MARKER_COMMAND, FAILING_COMMAND, ForwardOutcome, NOOP_WRITE, is_write_command,
 };
-pub use self::plan::plan_dedicated_command;
+pub use self::plan::{is_conditional_exec, plan_dedicated_command};
 pub use self::shared::{
     Admission, CallOrder, CallTicket, CommandKind, NewCall, SendCommand, SharedLinks, Ticket, Turn, WaitMode,
     WaitingCall,

@@ -2,6 +2,7 @@
 
 use crate::wire::command_handling;
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, Handling};
+use lockgate_resp::protocol::request::RequestFrame;
 
 #[derive(Clone, Copy)]
 pub enum DedicatedPlan {
@@ -18,8 +19,11 @@ impl DedicatedPlan {
 
     /// Whether the command must be complete before any of it is forwarded.
     pub fn must_be_buffered(self) -> bool {
-        use ConnectionEffect::{Subscribe, Unsubscribe};
-        matches!(self, DedicatedPlan::Local | DedicatedPlan::Forward { effect: Subscribe(_) | Unsubscribe(_), .. })
+        use ConnectionEffect::{Exec, Subscribe, Unsubscribe};
+        matches!(
+            self,
+            DedicatedPlan::Local | DedicatedPlan::Forward { effect: Exec | Subscribe(_) | Unsubscribe(_), .. }
+        )
     }
 }
 
@@ -42,6 +46,11 @@ pub fn plan_dedicated_command(table: &CommandTable, name: &[u8], argv: &[&[u8]])
         Handling::Disconnect => DedicatedPlan::Disconnect,
         _ => DedicatedPlan::Forward { effect, is_blocking, is_known: true },
     }
+}
+
+/// Whether the command `name` is an `EXEC` with arguments, which from Valkey 9.2 on are conditions on keys.
+pub fn is_conditional_exec(name: &[u8], frame: &RequestFrame) -> bool {
+    frame.arg_count > 1 && name.eq_ignore_ascii_case(b"exec")
 }
 
 pub fn is_client_caching(argv: &[&[u8]]) -> bool {

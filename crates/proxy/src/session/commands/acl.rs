@@ -4,14 +4,20 @@ use super::LocalReply;
 use crate::clients::{ClientInfo, ControlRequest};
 use crate::session::{Client, SessionAuth};
 use crate::users::AclOutcome;
-use lockgate_acl::AclCaller;
+use lockgate_acl::{AclCaller, ReportedKeys};
 use lockgate_telemetry::events::AuditEvent;
 use lockgate_upstream::connect::LinkKey;
 
-pub fn execute_acl_command(info: &ClientInfo, auth: &SessionAuth, argv: &[&[u8]]) -> LocalReply {
+pub fn execute_acl_command(
+    info: &ClientInfo,
+    auth: &SessionAuth,
+    argv: &[&[u8]],
+    reported_keys: Option<&ReportedKeys>,
+) -> LocalReply {
     let Some(account) = auth.account() else { return Vec::new().into() };
     let (permissions, &LinkKey { db, resp, .. }) = (&account.permissions, auth.key());
-    let caller = AclCaller { user: permissions.user(), db, database_count: permissions.database_count(), resp };
+    let caller =
+        AclCaller { user: permissions.user(), db, database_count: permissions.database_count(), resp, reported_keys };
     let AclOutcome { reply, deleted_users } = account.user_store.run_acl_command(argv, caller, info.id);
     if !reply.starts_with(b"-") {
         audit_acl_change(info, auth, argv);

@@ -81,7 +81,7 @@ impl Connection {
         let (args, mut is_deleted) = (as_byte_slices(&argv), false);
         let LocalReply { reply, closes_connection } = match ClientSubcommand::parse(&args) {
             Some(call) => self.execute_client_command(call, upstream_reply).await?,
-            None if self.auth.account().is_some() => execute_acl_command(self.info(), &self.auth, &args),
+            None if self.auth.account().is_some() => execute_acl_command(self.info(), &self.auth, &args, None),
             None => {
                 is_deleted = disconnect_deleted_users(&self.client, &args, &upstream_reply);
                 upstream_reply.into()

@@ -9,7 +9,7 @@ use super::shared::SharedForwarder;
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::may_stream_reserved_key;
-use crate::session::backend::{DedicatedBackend, ForwardOutcome, plan_dedicated_command};
+use crate::session::backend::{DedicatedBackend, ForwardOutcome, is_conditional_exec, plan_dedicated_command};
 use crate::session::commands::reveals_server_addresses;
 use crate::session::locks::{LockClient, ObservedPipeline, Sender, StreamedKeyScanner, is_exec_with_lock_writes};
 use crate::wire::{BUFFERED_REQUEST_MAX_BYTES, split_args};
@@ -260,7 +260,7 @@ impl DedicatedForwarder<'_> {
         if !frame.is_multibulk {
             return Err(Interruption::SerialCommand(frame, None).into());
         }
-        match authorizer.authorize(command, frame, self.backend.effective_db(auth.key().db)) {
+        match authorizer.authorize(command, frame.clone(), self.backend.effective_db(auth.key().db)) {
             Ok(frame) => {
                 client.record_writes(command, &frame);
                 if self.must_run_serially(command, &frame) {
@@ -288,6 +288,7 @@ impl DedicatedForwarder<'_> {
                 client.info().record_command(&command[frame.name_range.clone()]);
                 client.info().count_commands(ExecutionPath::Dedicated, 1);
             }
+            Err(refusal) if refusal.needs_reported_keys => return Err(Interruption::SerialCommand(frame, None).into()),
             Err(refusal) => {
                 auth.log_denial(&refusal, self.backend.state.is_multi, command);
                 self.backend.deny_by_acl(&refusal, command);
@@ -317,7 +318,7 @@ impl DedicatedForwarder<'_> {
         match lock_filter.find_set_nx(table, command, frame) {
             Some(found) if !found.is_shadow_mode && self.may_be_answered_locally() => true,
             Some(found) if found.is_shadow_mode && !state.has_only_stateless_pending() => true,
-            _ if self.backend.is_observed_exec(name) => true,
+            _ if self.backend.is_observed_exec(name) || is_conditional_exec(name, frame) => true,
             _ if self.backend.is_relay => false,
             _ if reveals_server_addresses(name) && (self.may_be_answered_locally() || state.is_multi) => true,
             _ => lock_filter.needs_quorum(command) || is_exec_with_lock_writes(state, command),

@@ -200,7 +200,8 @@ impl SharedForwarder<'_> {
                 return Err(NotForwardedReason::Skipped(Some(refusal)));
             }
         }
-        match authorizer.authorize(command, frame, self.context.auth.key().db) {
+        match authorizer.authorize(command, frame.clone(), self.context.auth.key().db) {
+            Err(refusal) if refusal.needs_reported_keys => Err(NotForwardedReason::SerialCommand(frame)),
             Ok(frame)
                 if authorizer.uses_local_users() && command[frame.name_range.clone()].eq_ignore_ascii_case(b"acl") =>
             {

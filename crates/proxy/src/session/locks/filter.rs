@@ -259,7 +259,13 @@ impl LockCommandFilter {
     #[inline]
     pub(super) fn rules_for_read(&self, entry: &CommandEntry) -> Option<&LockKeyRules> {
         let is_read = entry.first_key == 1 && !matches!(entry.handling, Handling::Local(_));
-        self.rules.as_deref().filter(|rules| is_read && !rules.is_empty() && self.observer().may_restore_locks())
+        if is_read { self.rules_for_recovery() } else { None }
+    }
+
+    /// The lock rules, if a recovery can restore a library's lock.
+    #[inline]
+    pub(super) fn rules_for_recovery(&self) -> Option<&LockKeyRules> {
+        self.rules.as_deref().filter(|rules| !rules.is_empty() && self.observer().may_restore_locks())
     }
 
     /// The lock rules, if the upstream is a quorum. They then apply to every user, because any user can write another user's lock key.

@@ -127,11 +127,23 @@ impl LockClient {
         matches!(plan, None | Some(WritePlan::Forward))
     }
 
+    /// The reads among the conditions of `exec` that must wait for the recovery of a lock.
+    pub fn plan_conditions(&mut self, sender: &Sender<'_>, exec: &[u8]) -> Vec<Observation> {
+        let Some(rules) = sender.filter.rules_for_recovery() else { return Vec::new() };
+        // Each argument is taken for a key, because the table does not describe conditions that are newer than Lockgate.
+        let plans = args(exec).skip(1).map(|name| self.plan_read_of(sender, rules, name));
+        plans.filter_map(|plan| if let WritePlan::Observe(read) = plan { Some(*read) } else { None }).collect()
+    }
+
     fn plan_read(&mut self, sender: &Sender<'_>, rules: &LockKeyRules, command: &[u8]) -> WritePlan {
+        args(command).nth(1).map_or(WritePlan::Forward, |name| self.plan_read_of(sender, rules, name))
+    }
+
+    fn plan_read_of(&mut self, sender: &Sender<'_>, rules: &LockKeyRules, name: &[u8]) -> WritePlan {
         let (observer, db) = (sender.client.worker.lock_service().write_observer(), sender.db());
-        let Some(name) = args(command).nth(1).filter(|name| observer.is_library_key(rules, db, name)) else {
+        if !observer.is_library_key(rules, db, name) {
             return WritePlan::Forward;
-        };
+        }
         let callers = self.callers(sender.client, sender.auth);
         let may_be_rerouted = sender.dedicated.is_none() && callers.as_service.is_cluster();
         observer.plan_read(&callers.as_service, &callers.event_client, (db, name), may_be_rerouted)

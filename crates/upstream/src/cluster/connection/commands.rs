@@ -11,6 +11,11 @@ pub(super) fn is_named(command: &[u8], name: &[u8]) -> bool {
     args(command).next().is_some_and(|first| first.eq_ignore_ascii_case(name))
 }
 
+/// Whether `command` is `QUIT` or a valid `RESET`, which run at once even inside a transaction.
+pub(super) fn ends_connection_state(command: &[u8]) -> bool {
+    is_named(command, b"quit") || (is_named(command, b"reset") && args(command).nth(1).is_none())
+}
+
 /// The error text if the command `name` is unsupported, or not allowed while subscribed.
 pub(super) fn command_rejection(name: &str, is_resp2_subscriber: bool) -> Option<String> {
     if is_resp2_subscriber && !(name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset")) {

@@ -12,6 +12,7 @@ mod subscriptions;
 mod tracked_commands;
 mod tracking;
 mod transaction;
+mod transaction_command;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,8 +22,8 @@ use bytes::BytesMut;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
-use self::commands::{command_rejection, is_named, link_key_after_command};
-use self::output::{CommandError, CommandResult, ConnectionOutput, NodePushListener, error_reply};
+use self::commands::{command_rejection, ends_connection_state, is_named, link_key_after_command};
+use self::output::{CommandError, CommandResult, ConnectionOutput, DiscardSink, NodePushListener, error_reply};
 use self::replicas::{merge_wait_replies, plan_wait, run_wait_on_master};
 use self::subscriptions::Subscriptions;
 
@@ -31,6 +32,7 @@ use self::transaction::{Transaction, TransactionRunner};
 use super::control::{ClientControlCommand, ControlRequest};
 use super::invalidations::InvalidationInbox;
 use super::nodes::{Cluster, ClusterNode};
+use super::state_commands::{StateCommands, is_state_command};
 use super::stream::ClusterStream;
 use super::written::{WRITTEN_SLOTS_COMMAND, WrittenSlots};
 use crate::connect::{ConnectedLink, Identity, LinkHolder, LinkKey};
@@ -81,6 +83,7 @@ pub(super) fn open_virtual_connection(cluster: &Rc<Cluster>, key: LinkKey, retry
         scanner: RequestScanner::new(),
         shared_stream,
         dedicated_stream: None,
+        state_commands: Rc::default(),
         tracking: None,
         transaction: None,
         is_multi_permitted: false,
@@ -108,6 +111,7 @@ struct ClusterConnection {
     shared_stream: Rc<ClusterStream>,
     /// Carries the commands that block or change connection state, over this client's own upstream links.
     dedicated_stream: Option<Rc<ClusterStream>>,
+    state_commands: Rc<StateCommands>,
     /// While tracking is on, no command uses a shared link.
     tracking: Option<Tracking>,
     transaction: Option<Transaction>,
@@ -247,10 +251,11 @@ impl ClusterConnection {
 
     /// This future is created for each command, so the large ones of rare commands are boxed.
     async fn dispatch(&mut self, command: Vec<u8>) -> CommandResult {
-        if self.try_queue_locally(&command).await? {
+        let may_be_queued = !ends_connection_state(&command);
+        if may_be_queued && self.try_queue_locally(&command).await? {
             return Ok(());
         }
-        if self.transaction.as_ref().is_some_and(|transaction| transaction.is_open) {
+        if may_be_queued && self.transaction.as_ref().is_some_and(|transaction| transaction.is_open) {
             return Box::pin(self.run_transaction_commands(command)).await;
         }
         let upstream_info = self.cluster.upstream_info();
@@ -287,7 +292,10 @@ impl ClusterConnection {
                 self.transaction = Some(Transaction::begin_locally());
                 self.reply(b"+OK\r\n").await
             }
-            ("multi" | "watch" | "unwatch" | "exec" | "discard", _) if has_valid_arity => {
+            // Even a malformed `EXEC` clears the watches.
+            ("multi" | "watch" | "unwatch" | "exec" | "discard", _)
+                if has_valid_arity || effect == ConnectionEffect::Exec =>
+            {
                 Box::pin(self.run_transaction_commands(command)).await
             }
             ("quit", _) => self.reply(b"+OK\r\n").await.and(Err(CommandError::Closed)),
@@ -303,7 +311,10 @@ impl ClusterConnection {
             ("cluster", _) if matches!(handling, Handling::Dedicated(_)) => {
                 self.reply(&error_reply(CLUSTER_ADMIN_ERROR)).await
             }
-            _ if matches!(handling, Handling::Dedicated(_)) => self.run_serially(&command).await,
+            _ if matches!(handling, Handling::Dedicated(_)) => {
+                self.run_serially(&command).await?;
+                if is_state_command(&upstream_info, &argv) { self.keep_state_command(&command) } else { Ok(()) }
+            }
             _ => self.send_stateless(&command).await,
         }
     }
@@ -341,14 +352,37 @@ impl ClusterConnection {
             self.tracking.as_ref().filter(|tracking| !tracking.is_broadcast() && !tracking.is_command_untracked());
         let read_keys = tracking.map(|_| transaction.keys_read_by_exec(&self.cluster, &commands)).unwrap_or_default();
         let (cluster, key, out, holder) = (&self.cluster, &self.key, &*self.output, self.holder.get());
-        self.race_disconnect(
-            TransactionRunner { cluster, key, holder, out, state: &mut transaction }.run(&mut commands),
-        )
-        .await??;
+        let state_commands = &*self.state_commands;
+        let runner = TransactionRunner { cluster, key, holder, out, state_commands, state: &mut transaction };
+        self.race_disconnect(runner.run(&mut commands)).await??;
         tracking.inspect(|tracking| tracking.invalidate_keys(&read_keys));
         self.is_multi_permitted |= transaction.is_open;
+        let settings = std::mem::take(&mut transaction.executed_settings);
         self.transaction = transaction.finish_if_inactive();
+        for command in settings {
+            // The client has its reply, so it can learn of a failure only by losing the connection.
+            self.repeat_setting(&command).await.map_err(|_| CommandError::Closed)?;
+        }
         Ok(())
+    }
+
+    /// Applies to this connection what `command` has changed on the link of a transaction.
+    async fn repeat_setting(&mut self, command: &[u8]) -> CommandResult {
+        if is_named(command, b"select") || is_named(command, b"hello") {
+            return self.apply_connection_settings(command).await.map(drop);
+        }
+        let ignored: Rc<dyn ReplySink> = Rc::new(DiscardSink(self.output.clone()));
+        self.ensure_dedicated_stream().send(command, &ignored, false);
+        self.wait_for_pending_replies().await?;
+        self.keep_state_command(command)
+    }
+
+    fn keep_state_command(&self, command: &[u8]) -> CommandResult {
+        if self.state_commands.add(command) {
+            return Ok(());
+        }
+        tracing::warn!("closing a connection whose setup on the masters of the cluster exceeds 1 MB");
+        Err(CommandError::Closed)
     }
 
     /// Pipelines a command that neither blocks nor changes connection state.
@@ -393,12 +427,14 @@ impl ClusterConnection {
     fn ensure_dedicated_stream(&mut self) -> &Rc<ClusterStream> {
         self.dedicated_stream.get_or_insert_with(|| {
             let stream = ClusterStream::new(self.cluster.clone(), self.key.clone(), Lane::Data, self.retry_policy);
-            match &self.tracking {
+            let stream = match &self.tracking {
                 Some(tracking) => tracking.attach(stream, self.holder.get(), self.key.resp),
                 None => {
                     stream.with_dedicated_links(self.holder.get(), None, Rc::new(NodePushListener(self.output.clone())))
                 }
-            }
+            };
+            stream.repeat_on_new_links(&self.state_commands);
+            stream
         })
     }
 
@@ -407,6 +443,7 @@ impl ClusterConnection {
         self.wait_for_pending_replies().await?;
         self.transaction = None;
         self.subscriptions.close();
+        self.state_commands.clear();
         self.tracking = None;
         self.switch_link_key(LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 });
         self.output.send_reply(b"+RESET\r\n");
@@ -423,9 +460,16 @@ impl ClusterConnection {
         self.key = key;
     }
 
-    /// Handles `AUTH`, `HELLO` or `SELECT`. A node validates the command on a dedicated link before the new settings apply.
+    /// Handles `AUTH`, `HELLO` or `SELECT`.
     async fn change_connection_settings(&mut self, command: &[u8]) -> CommandResult {
         self.wait_for_pending_replies().await?;
+        let reply = self.apply_connection_settings(command).await?;
+        self.output.send_reply(&reply);
+        Ok(())
+    }
+
+    /// A node validates `command` on a dedicated link before the new settings apply. Returns its reply.
+    async fn apply_connection_settings(&mut self, command: &[u8]) -> CommandResult<Vec<u8>> {
         let (node, mut link, reply) = self.call_any_master(&[], command).await?;
         if !matches!(reply.first(), None | Some(b'-' | b'!')) {
             let key = link_key_after_command(&self.key, &args(command).collect::<Vec<_>>());
@@ -433,8 +477,7 @@ impl ClusterConnection {
             node.links.dedicated.reset_and_put_back(link);
             self.switch_link_key(key);
         }
-        self.output.send_reply(&reply);
-        Ok(())
+        Ok(reply)
     }
 
     /// Sends `command` to any responsive master on a dedicated link, after the commands in `setup`.

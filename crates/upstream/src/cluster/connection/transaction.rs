@@ -7,11 +7,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::output::{CommandError, CommandResult, ConnectionOutput, error_reply};
-use crate::cluster::merge::MergeStrategy;
+use super::transaction_command::TransactionCommand;
 use crate::cluster::nodes::{Cluster, ClusterNode};
 use crate::cluster::redirect::Redirect;
-use crate::cluster::route::{Route, command_keys, route_command, scan_request_frame};
+use crate::cluster::route::command_keys;
 use crate::cluster::slot::Slot;
+use crate::cluster::state_commands::StateCommands;
 use crate::connect::{LinkHolder, LinkKey, is_max_clients_error};
 use crate::link::ReplySink;
 use crate::link::dedicated::DedicatedLink;
@@ -19,7 +20,8 @@ use crate::links::DedicatedLinkError;
 use crate::links::dedicated::DedicatedUse;
 use crate::wire::{ASKING_COMMAND, command_bytes};
 use lockgate_core::domain::Resp;
-use lockgate_resp::commands::{CommandTable, ConnectionEffect, Handling, resolve_handling};
+use lockgate_resp::commands::errors::{is_discarding_error, is_non_aborting_error};
+use lockgate_resp::commands::{ConnectionEffect, Handling};
 use lockgate_resp::protocol::args::args;
 
 /// Pause before a retry after `TRYAGAIN` or `CLUSTERDOWN`.
@@ -27,6 +29,7 @@ const TRANSACTION_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Later redirects pause too. Two masters can keep naming each other, and each attempt opens a connection.
 const IMMEDIATE_REDIRECTS_MAX: u32 = 4;
 const CROSS_SLOT_ERROR: &str = "CROSSSLOT Keys in request don't hash to the same slot";
+const ABORTED_ERROR: &str = "EXECABORT Transaction discarded because of previous errors.";
 /// The error when no node accepts the transaction before the retry timeout (the `links.hold` setting).
 const SLOT_MOVING_ERROR: &str = "TRYAGAIN the keys of this transaction are moving to another node; try again";
 /// A `GET` without a key. The server rejects it, which makes `EXEC` abort the transaction.
@@ -40,7 +43,7 @@ const REPLY_PREFIX_BYTES: usize = 32;
 
 #[derive(Default)]
 pub(super) struct Transaction {
-    /// The slot of the transaction's first key. All other keys must be in the same slot.
+    /// The slot of the transaction's first key. Its master decides about the keys of other slots.
     slot: Option<Slot>,
     node_link: Option<(Rc<ClusterNode>, DedicatedLink)>,
     /// The node to which an `ASK` has redirected the transaction.
@@ -53,19 +56,14 @@ pub(super) struct Transaction {
     is_watch_lost: bool,
     /// A command was rejected while being queued, so `EXEC` runs nothing.
     is_aborted: bool,
-    /// A command in the transaction changes connection state, so the upstream connection must be reset before reuse.
-    needs_reset: bool,
+    /// The upstream connection may have state of this client, so it is closed afterwards. `RESET` does not clear every such state.
+    has_link_state: bool,
+    /// The queued commands that change a setting of the client's connection.
+    queued_settings: Vec<Vec<u8>>,
+    /// Those that `EXEC` has run. So far they have changed only the transaction's upstream connection.
+    pub executed_settings: Vec<Vec<u8>>,
     /// The size of the commands that no node has seen yet.
     local_bytes: usize,
-}
-
-pub(super) struct TransactionCommand {
-    name: Vec<u8>,
-    encoded: Vec<u8>,
-    /// The hash slot of the command's keys, if it has any.
-    slot: Option<Slot>,
-    /// If set, the client gets this error and the transaction aborts.
-    rejection_error: Option<String>,
 }
 
 /// Runs a client's transaction commands on the right node, and writes the replies to the client.
@@ -74,6 +72,7 @@ pub(super) struct TransactionRunner<'a> {
     pub key: &'a LinkKey,
     pub holder: LinkHolder,
     pub out: &'a ConnectionOutput,
+    pub state_commands: &'a StateCommands,
     pub state: &'a mut Transaction,
 }
 
@@ -84,7 +83,7 @@ impl TransactionRunner<'_> {
         let mut redirect_count = 0;
         while !commands.is_empty() {
             let node = self.target_node().ok_or(CommandError::Closed)?;
-            let is_keyless = self.state.slot.is_none() && !commands.iter().any(|command| command.name == b"exec");
+            let is_keyless = self.state.slot.is_none() && !commands.iter().any(TransactionCommand::is_exec);
             let (cluster, mut done) = (self.cluster, 0);
             let attempt = self.run_on_node(&node, commands, &mut done);
             let outcome = if is_keyless {
@@ -104,7 +103,11 @@ impl TransactionRunner<'_> {
             }
             match redirect {
                 _ if Instant::now() > until => commands = self.reject_first_command(commands),
-                Redirect::Moved(slot, address) => self.cluster.record_moved(slot, &address),
+                Redirect::Moved(slot, address) => {
+                    // The command table may have missed the keys.
+                    self.state.slot = Some(slot);
+                    self.cluster.record_moved(slot, &address);
+                }
                 Redirect::Ask(address) => self.state.importing_node = Some(self.cluster.mark_importing(&address)),
                 Redirect::TryAgain => tokio::time::sleep(TRANSACTION_RETRY_DELAY).await,
                 Redirect::ClusterDown | Redirect::NotMaster => {
@@ -124,13 +127,18 @@ impl TransactionRunner<'_> {
     /// Rejects the first command with `TRYAGAIN`, which aborts the transaction. Returns the remaining commands.
     fn reject_first_command<'a>(&mut self, commands: &'a mut [TransactionCommand]) -> &'a mut [TransactionCommand] {
         let Some((first, rest)) = commands.split_first_mut() else { return &mut [] };
-        self.out.send_reply(&error_reply(SLOT_MOVING_ERROR));
-        self.state.queued_commands.clear();
-        match &*first.name {
-            b"exec" | b"discard" => self.state.reset(),
-            _ => self.state.is_aborted = self.state.is_open,
+        match first.effect {
+            ConnectionEffect::Discard => self.out.send_reply(b"+OK\r\n"),
+            _ => self.out.send_reply(&error_reply(SLOT_MOVING_ERROR)),
         }
-        for command in rest.iter_mut().filter(|command| !matches!(&*command.name, b"exec" | b"discard")) {
+        self.state.queued_commands.clear();
+        self.state.is_aborted = self.state.is_open;
+        if first.ends_transaction() {
+            // The link has not seen the end.
+            self.state.node_link = None;
+            self.state.reset();
+        }
+        for command in rest.iter_mut().filter(|command| !command.ends_transaction()) {
             command.rejection_error = Some(SLOT_MOVING_ERROR.to_owned());
         }
         rest
@@ -159,7 +167,8 @@ impl TransactionRunner<'_> {
         let is_watch_lost = self.state.is_watch_lost && (self.state.is_open || commands.len() > 1);
         // The reply of `EXEC` when a watched key has changed.
         let nil: &[u8] = if self.key.resp == Resp::V3 { b"_\r\n" } else { b"*-1\r\n" };
-        let is_cancelled_exec = |command: &TransactionCommand| is_watch_lost && command.name == b"exec";
+        let is_cancelled_exec =
+            |command: &TransactionCommand| is_watch_lost && command.is_exec() && !command.is_malformed;
         for command in commands {
             node_link.queue_command(match command {
                 command if command.rejection_error.is_some() => ABORT_TRANSACTION_COMMAND,
@@ -175,14 +184,20 @@ impl TransactionRunner<'_> {
                     self.out.deliver(piece, u32::from(is_complete));
                 }
             };
-            let error = node_link.stream_next_reply(&mut forward).await?;
-            let redirect = error.as_ref().and_then(|line| Redirect::parse(line, &node.address));
-            if redirect.is_some() {
-                return Ok(redirect);
+            let mut error = node_link.stream_next_reply(&mut forward).await?;
+            match error.as_ref().and_then(|line| Redirect::parse(line, &node.address)) {
+                Some(redirect) if self.state.is_for_other_slot(&redirect, command.slot) => {
+                    error = Some(error_reply(CROSS_SLOT_ERROR));
+                }
+                Some(redirect) => return Ok(Some(redirect)),
+                None => {}
             }
             match (&error, &command.rejection_error) {
                 (Some(_), Some(refusal)) => self.out.send_reply(&error_reply(refusal)),
                 (Some(line), None) => self.out.send_reply(line),
+                (None, _) if is_cancelled_exec(command) && self.state.is_aborted => {
+                    self.out.send_reply(&error_reply(ABORTED_ERROR))
+                }
                 (None, _) if is_cancelled_exec(command) => self.out.send_reply(nil),
                 (None, _) => {}
             }
@@ -217,7 +232,7 @@ impl TransactionRunner<'_> {
     async fn prepare_node_link(&mut self, node: &Rc<ClusterNode>) -> CommandResult<Result<DedicatedLink, Redirect>> {
         match self.state.node_link.take() {
             Some((old, node_link)) if Rc::ptr_eq(&old, node) => return Ok(Ok(node_link)),
-            Some((old, node_link)) if !self.state.needs_reset => old.links.dedicated.reset_and_put_back(node_link),
+            Some((old, node_link)) if !self.state.has_link_state => old.links.dedicated.reset_and_put_back(node_link),
             _ => {}
         }
         // Any `WATCH` was lost with the previous upstream connection.
@@ -232,6 +247,12 @@ impl TransactionRunner<'_> {
             }
             Err(_) => return Err(CommandError::Closed),
         };
+        let state_commands = self.state_commands.commands().clone();
+        self.state.has_link_state |= !state_commands.is_empty();
+        state_commands.iter().for_each(|command| node_link.queue_request(command));
+        for _ in &state_commands {
+            node_link.stream_next_reply(&mut |_, _| ()).await?;
+        }
         if !self.state.is_open {
             return Ok(Ok(node_link));
         }
@@ -245,8 +266,10 @@ impl TransactionRunner<'_> {
         self.state.queued_commands.iter().for_each(|command| node_link.queue_command(command));
         for _ in 0..self.state.queued_commands.len() {
             let error = node_link.stream_next_reply(&mut |_, _| ()).await?;
-            if let Some(redirect) = error.and_then(|line| Redirect::parse(&line, &node.address)) {
-                return Ok(Err(redirect));
+            let Some(error) = error else { continue };
+            match Redirect::parse(&error, &node.address) {
+                Some(redirect) if !self.state.is_for_other_slot(&redirect, None) => return Ok(Err(redirect)),
+                _ => self.state.is_aborted = true,
             }
         }
         if self.state.is_aborted {
@@ -269,11 +292,10 @@ impl Transaction {
     /// Queues `encoded` without a node. Returns `false` if it would be rejected, or would change the state of the link.
     pub(super) fn queue_locally(&mut self, cluster: &Cluster, encoded: &[u8]) -> bool {
         let command = self.prepare_command(cluster, encoded.to_vec());
-        let known = cluster.upstream_info();
         let is_queued = command.rejection_error.is_none()
-            && !self.needs_reset
-            && !matches!(&*command.name, b"multi" | b"watch")
-            && known.table.find(&command.name).is_some_and(|entry| entry.accepts_arg_count(args(encoded).count()))
+            && !(self.has_link_state || command.is_malformed || command.may_span_slots)
+            && command.slot.is_none_or(|slot| Some(slot) == self.slot)
+            && matches!(command.effect, ConnectionEffect::None | ConnectionEffect::Unwatch)
             && self.local_bytes + encoded.len() <= LOCAL_TRANSACTION_MAX_BYTES;
         if is_queued {
             self.local_bytes += encoded.len();
@@ -289,7 +311,7 @@ impl Transaction {
 
     /// The keys that the transaction may read if `commands` end with its `EXEC`, and otherwise none.
     pub(super) fn keys_read_by_exec(&self, cluster: &Cluster, commands: &[TransactionCommand]) -> Vec<Vec<u8>> {
-        if commands.last().is_none_or(|command| command.name != b"exec") {
+        if commands.last().is_none_or(|command| !command.is_exec()) {
             return Vec::new();
         }
         let known = cluster.upstream_info();
@@ -303,90 +325,73 @@ impl Transaction {
     }
 
     pub(super) fn is_open_after_commands(&self, commands: &[TransactionCommand]) -> bool {
-        commands.iter().fold(self.is_open, |is_open, command| match &*command.name {
-            b"multi" => true,
-            b"exec" | b"discard" => false,
-            _ => is_open,
+        commands.iter().fold(self.is_open, |is_open, command| {
+            command.effect == ConnectionEffect::Multi || (is_open && !command.ends_transaction())
         })
     }
 
     pub(super) fn prepare_command(&mut self, cluster: &Cluster, encoded: Vec<u8>) -> TransactionCommand {
-        let name = args(&encoded).next().unwrap_or_default().to_ascii_lowercase();
-        let known = cluster.upstream_info();
-        let route = scan_request_frame(&encoded).map(|frame| route_command(&known, &encoded, &frame));
-        let slot = match &route {
-            Some(Route::Slot(slot)) => Some(*slot),
-            Some(Route::Split(parts, _)) => parts.first().map(|(slot, _)| *slot),
+        let command = TransactionCommand::new(&cluster.upstream_info(), encoded);
+        self.slot = self.slot.or(command.slot);
+        self.has_link_state |= command.changes_link;
+        command
+    }
+
+    /// Whether `redirect`, the reply to a command with `slot`, names a key that cannot join this transaction on any node.
+    fn is_for_other_slot(&self, redirect: &Redirect, slot: Option<Slot>) -> bool {
+        let redirected = match redirect {
+            Redirect::Moved(slot, _) => Some(*slot),
+            Redirect::Ask(_) => slot,
             _ => None,
         };
-        let rejection_error = match slot.zip(self.slot) {
-            Some((slot, first)) if slot != first => Some(CROSS_SLOT_ERROR.to_owned()),
-            _ if needs_several_nodes(&name, route.as_ref()) || is_client_tracking(&encoded) => Some(format!(
-                "ERR '{}' involves several nodes, but a transaction runs on one; send it outside of MULTI",
-                name.escape_ascii()
-            )),
-            _ => matches!(route, Some(Route::Split(..))).then(|| CROSS_SLOT_ERROR.to_owned()),
-        };
-        if self.slot.is_none() && rejection_error.is_none() {
-            self.slot = slot;
-        }
-        self.needs_reset |= changes_link_state(&known.table, &name, &encoded);
-        TransactionCommand { name, encoded, slot, rejection_error }
+        redirected.zip(self.slot).is_some_and(|(redirected, own)| redirected != own)
     }
 
     /// If neither `MULTI` nor `WATCH` is active, returns the upstream connection to its pool and yields `None`.
     pub(super) fn finish_if_inactive(self) -> Option<Transaction> {
         match self.node_link {
             _ if self.is_open || self.is_watching => return Some(self),
-            Some((node, link)) if self.needs_reset => node.links.dedicated.reset_and_put_back(link),
-            Some((node, link)) => node.links.dedicated.put_back(link),
-            None => {}
+            Some((node, link)) if !self.has_link_state => node.links.dedicated.put_back(link),
+            _ => {}
         }
         None
     }
 
     fn reset(&mut self) {
-        *self =
-            Transaction { node_link: self.node_link.take(), needs_reset: self.needs_reset, ..Transaction::default() };
+        *self = Transaction {
+            node_link: self.node_link.take(),
+            has_link_state: self.has_link_state,
+            ..Transaction::default()
+        };
     }
 
     /// Updates the transaction from the node's reply to one command. `reply` may be only the first bytes.
     fn record_reply(&mut self, command: &TransactionCommand, reply: &[u8]) {
-        let is_refused = reply.first() == Some(&b'-');
-        match &*command.name {
-            b"multi" if !is_refused => self.is_open = true,
-            b"exec" if !is_refused || reply.starts_with(b"-EXECABORT") => self.reset(),
-            b"discard" if !is_refused => self.reset(),
-            b"watch" if !is_refused && !self.is_open => self.is_watching = true,
-            b"unwatch" if !is_refused && !self.is_open => (self.is_watching, self.is_watch_lost) = (false, false),
-            _ if self.is_open && reply.starts_with(b"+QUEUED") => self.queued_commands.push(command.encoded.clone()),
-            // Redis rejects a nested `MULTI` or `WATCH` without aborting the transaction.
-            b"multi" | b"watch" => {}
-            _ => self.is_aborted |= self.is_open && is_refused,
+        match (command.effect, reply.strip_prefix(b"-")) {
+            (ConnectionEffect::Exec, Some(error)) if is_discarding_error(error) => self.reset(),
+            (_, Some(error)) => self.is_aborted |= self.is_open && !is_non_aborting_error(error),
+            (ConnectionEffect::Exec, None) => {
+                let has_run = reply.starts_with(b"*") && !reply.starts_with(b"*-");
+                let settings = std::mem::take(&mut self.queued_settings);
+                self.reset();
+                if has_run {
+                    self.executed_settings = settings;
+                }
+            }
+            (ConnectionEffect::Discard, None) => self.reset(),
+            // An aborted transaction stores no more commands.
+            _ if self.is_aborted => {}
+            _ if self.is_open => {
+                self.queued_commands.push(command.encoded.clone());
+                self.queued_settings.extend(command.is_setting.then(|| command.encoded.clone()));
+            }
+            (ConnectionEffect::Multi, None) => self.is_open = true,
+            (ConnectionEffect::Watch, None) => self.is_watching = true,
+            (ConnectionEffect::Unwatch, None) => {
+                self.is_watching = false;
+                self.is_watch_lost = false;
+            }
+            _ => {}
         }
     }
-}
-
-fn needs_several_nodes(name: &[u8], route: Option<&Route>) -> bool {
-    match route {
-        _ if matches!(name, b"auth" | b"hello" | b"select" | b"cluster" | b"monitor") => true,
-        // For `INFO` and `RANDOMKEY`, the reply of a single master is good enough.
-        Some(Route::AllMasters(MergeStrategy::Info | MergeStrategy::AnyNonNil)) => false,
-        Some(Route::AllMasters(_) | Route::Scan) => true,
-        _ => name.ends_with(b"subscribe"),
-    }
-}
-
-fn is_client_tracking(command: &[u8]) -> bool {
-    args(command).take(2).map(<[u8]>::to_ascii_lowercase).eq([&b"client"[..], b"tracking"])
-}
-
-fn changes_link_state(table: &CommandTable, name: &[u8], command: &[u8]) -> bool {
-    use ConnectionEffect::{Discard, Exec, Multi, Unwatch, Watch};
-    let Some(entry) = table.find(name) else { return true };
-    let effect = match entry.handling {
-        Handling::ByArgs(rule) => resolve_handling(rule, &args(command).collect::<Vec<_>>()).1,
-        _ => entry.effect,
-    };
-    name == b"client" || !matches!(effect, ConnectionEffect::None | Multi | Exec | Discard | Watch | Unwatch)
 }

@@ -1,5 +1,6 @@
 //! One client's pipeline to one cluster node: the upstream link, the unsent requests and the pending replies.
 
+use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -7,6 +8,7 @@ use std::sync::Arc;
 use super::queue::{SubrequestId, recycle_buffer};
 use crate::cluster::move_probe::MoveProbe;
 use crate::cluster::nodes::ClusterNode;
+use crate::cluster::state_commands::StateCommands;
 use crate::connect::LinkHolder;
 use crate::epoch::Epoch;
 use crate::link::{Link, PushListener, ReplySink};
@@ -21,6 +23,8 @@ pub(super) struct DedicatedLinkSetup {
     pub holder: LinkHolder,
     /// The command to send first on each new connection to a node, such as `CLIENT TRACKING ON`.
     pub setup_command: Option<SetupCommand>,
+    /// The commands to send after it.
+    pub state_commands: OnceCell<Rc<StateCommands>>,
     /// Receives the nodes' push messages, and forwards them to the client's listener in a safe order relative to the replies.
     pub ordering_listener: Rc<dyn PushListener>,
     pub client_listener: Rc<dyn PushListener>,
@@ -115,7 +119,7 @@ impl NodePipeline {
             // Do not switch links while replies are pending: a request on the new link could overtake the earlier ones.
             _ if has_pending => return Err("the link to the node is being replaced".into()),
             (_, None) => shared.pick_link(&self.pool).map_err(|why| why.0)?,
-            (_, Some(DedicatedLinkSetup { holder, setup_command, ordering_listener, .. })) => {
+            (_, Some(DedicatedLinkSetup { holder, setup_command, state_commands, ordering_listener, .. })) => {
                 let preamble = setup_command.as_ref().map(|command| command(&self.node)).transpose()?;
                 let link = shared
                     .open_unpooled_link(self.pool.key().clone(), *holder, ordering_listener.clone())
@@ -124,6 +128,12 @@ impl NodePipeline {
                     self.is_setup_pending = true;
                     self.in_flight.push_back(None);
                     link.send(preamble, &self.sink, 1);
+                }
+                if let Some(state) = state_commands.get() {
+                    for command in state.commands().iter() {
+                        self.in_flight.push_back(None);
+                        link.send(command, &self.sink, 1);
+                    }
                 }
                 link
             }

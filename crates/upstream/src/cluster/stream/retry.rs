@@ -192,7 +192,7 @@ impl ClusterStream {
             if mode == RetryMode::Migrating
                 && state.retries.should_split_per_key(part_id)
                 && let Some((_, request)) = state.queue.pending_request(part_id)
-                && let Some((pieces, merge)) = split_per_key(request)
+                && let Some((pieces, merge)) = split_per_key(&self.cluster.upstream_info(), request)
             {
                 let parts = state.queue.split_request(part_id, pieces, merge);
                 parts.for_each(|index| self.send_subrequest(state, SubrequestId { index, ..part_id }, None));

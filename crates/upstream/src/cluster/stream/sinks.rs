@@ -1,5 +1,6 @@
 //! Receives replies and push messages from the cluster nodes on behalf of a `ClusterStream`.
 
+use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::task::Waker;
@@ -9,6 +10,7 @@ use super::queue::{RETAINED_QUEUE_CAPACITY, ReplyQueue, SubrequestId};
 use super::{ClusterStream, StreamState};
 use crate::cluster::nodes::ClusterNode;
 use crate::cluster::redirect::Redirect;
+use crate::cluster::state_commands::StateCommands;
 use crate::connect::LinkHolder;
 use crate::link::{PushListener, ReplyLoss, ReplySink};
 use lockgate_config::url::Address;
@@ -24,10 +26,22 @@ impl ClusterStream {
         Rc::new_cyclic(|stream| {
             let ordering_listener =
                 Rc::new(PushOrderingListener { stream: stream.clone(), listener: client_listener.clone() });
-            self.dedicated_links =
-                Some(DedicatedLinkSetup { holder, setup_command, ordering_listener, client_listener });
+            self.dedicated_links = Some(DedicatedLinkSetup {
+                holder,
+                setup_command,
+                state_commands: OnceCell::new(),
+                ordering_listener,
+                client_listener,
+            });
             self
         })
+    }
+
+    /// Makes each new link of its own repeat `commands`.
+    pub(in crate::cluster) fn repeat_on_new_links(&self, commands: &Rc<StateCommands>) {
+        if let Some(dedicated) = &self.dedicated_links {
+            dedicated.state_commands.get_or_init(|| commands.clone());
+        }
     }
 
     pub(super) fn new_pipeline(self: &Rc<Self>, node: Rc<ClusterNode>) -> NodePipeline {

@@ -47,11 +47,6 @@ pub fn encode_redir_broken_push(id: u64) -> Vec<u8> {
     push
 }
 
-/// Whether `error` comes from a command that runs immediately inside a transaction and does not abort it.
-pub fn is_non_aborting_error(error: &[u8]) -> bool {
-    error.starts_with(b"ERR MULTI calls") || error.starts_with(b"ERR WATCH inside")
-}
-
 pub fn is_marker(kind: u8, first_word: &[u8]) -> bool {
     is_error(&[kind]) && first_word == EXEC_MARKER_ERROR
 }

@@ -3,13 +3,15 @@
 use super::ConnectionState;
 use super::effects::{CommandEffect, ReplyMode, SessionChange, StateChange};
 use super::frames::{
-    FrameClass, FrameEndAction, FrameRoute, encode_redir_broken_push, is_marker, is_monitor_line,
-    is_non_aborting_error, is_pubsub_message, is_queued_reply, is_redir_broken_push, subscription_ack_kind,
+    FrameClass, FrameEndAction, FrameRoute, encode_redir_broken_push, is_marker, is_monitor_line, is_pubsub_message,
+    is_queued_reply, is_redir_broken_push, subscription_ack_kind,
 };
+use super::modes::LinkCleanup;
 use super::pending::{ExpectedReply, PendingReplies};
 use super::transaction::{ExecReplyProgress, TransactionQueue};
 use crate::wire::{OK_REPLY, is_error};
 use lockgate_core::domain::Resp;
+use lockgate_resp::commands::errors::{is_discarding_error, is_non_aborting_error};
 use lockgate_resp::protocol::reply::ReplySummary;
 use lockgate_upstream::client_scripts::CallOutcome;
 
@@ -298,6 +300,10 @@ impl ConnectionState {
                 return send(text);
             }
             ExpectedReply::Discarded(text) => {
+                // A refused `DISCARD` leaves the transaction or the watches on the link.
+                if is_error && (self.is_multi || self.modes.is_watching_keys) {
+                    self.modes.require_cleanup(LinkCleanup::Reset);
+                }
                 self.end_transaction();
                 return send(text);
             }
@@ -320,7 +326,7 @@ impl ConnectionState {
 
     fn on_error_reply(&mut self, expected: ExpectedReply, first_word: &[u8]) -> FrameEndAction {
         match expected {
-            ExpectedReply::Exec if first_word.starts_with(b"EXECABORT") => self.end_transaction(),
+            ExpectedReply::Exec if is_discarding_error(first_word) => self.end_transaction(),
             ExpectedReply::WithEffect(CommandEffect::Denied(text)) if self.modes.replies_enabled() => {
                 return FrameEndAction::Send(text);
             }

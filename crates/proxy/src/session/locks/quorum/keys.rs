@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use crate::wire::{command_handling, split_args};
-use lockgate_acl::{Categories, CommandLookup};
+use lockgate_acl::Categories;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_engine::LockKeyRules;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse, is_script_command, is_wakeup_list_key};
-use lockgate_resp::commands::{CommandEntry, CommandFlags, CommandTable, DedicatedReason, Handling};
+use lockgate_resp::commands::{CommandEntry, CommandFlags, CommandTable, ConnectionEffect, DedicatedReason, Handling};
 use lockgate_resp::protocol::args::args;
 use lockgate_upstream::links::upstream_info::UpstreamInfo;
 
@@ -19,7 +19,7 @@ pub struct CommandLockKeys {
     /// The key names, sorted and distinct.
     pub names: Vec<Arc<[u8]>>,
     pub usage: LockKeyUse,
-    /// The names appear only as script arguments (`ARGV`), so the script may not use them as keys.
+    /// The names appear only as script arguments (`ARGV`) or unknown options, so the command may not use them as keys.
     pub are_only_script_args: bool,
 }
 
@@ -40,12 +40,12 @@ pub fn find_lock_keys(upstream: &UpstreamInfo, rules: &LockKeyRules, command: &[
     if matches!(handling, Handling::Local(_)) {
         return None;
     }
-    let (positions, categories): (Vec<usize>, _) = match upstream.acl_catalog.find(&argv) {
-        CommandLookup::Command(id) => {
-            let command = upstream.acl_catalog.command(id);
-            (command.keys(&argv).as_slice().iter().map(|key| key.arg_index).collect(), command.categories)
-        }
-        _ => (usize::try_from(entry.first_key).into_iter().filter(|at| *at > 0).collect(), Categories::KEYSPACE),
+    let described = upstream.acl_catalog.find_command(&argv);
+    let categories = described.map_or(Categories::KEYSPACE, |command| command.categories);
+    let found = described.map(|command| command.keys(&argv));
+    let positions: Vec<usize> = match &found {
+        Some(found) => found.as_slice().iter().map(|key| key.arg_index).collect(),
+        None => usize::try_from(entry.first_key).into_iter().filter(|at| *at > 0).collect(),
     };
     let keys = positions.iter().filter_map(|at| argv.get(*at).copied());
     let (mut locks, others): (Vec<&[u8]>, Vec<&[u8]>) = keys.partition(|key| rules.matches(key));
@@ -56,12 +56,17 @@ pub fn find_lock_keys(upstream: &UpstreamInfo, rules: &LockKeyRules, command: &[
     if is_script && (has_data || are_only_script_args) {
         locks.extend(argv.iter().skip(3 + positions.len()).filter(|arg| rules.matches(arg)));
     }
+    // Where the table may miss keys, any argument can be a lock, and any other can be data.
+    let has_unknown_keys = found.is_some_and(|found| found.is_incomplete());
+    if has_unknown_keys {
+        locks.extend(argv.iter().skip(1).filter(|arg| rules.matches(arg)));
+    }
     let strings = upstream.acl_catalog.categories().find(b"string").unwrap_or_default().union(Categories::KEYSPACE);
-    let is_watch = &*entry.name == "watch";
+    let is_condition = matches!(entry.effect, ConnectionEffect::Watch | ConnectionEffect::Exec);
     let access = match () {
         () if is_script && entry.name.ends_with("_ro") => KeyAccess::Read,
         () if is_script => KeyAccess::Script,
-        () if is_watch => KeyAccess::Read,
+        () if is_condition => KeyAccess::Read,
         () if handling == Handling::Dedicated(DedicatedReason::Blocking) && !categories.intersects(strings) => {
             KeyAccess::Blocking
         }
@@ -71,7 +76,8 @@ pub fn find_lock_keys(upstream: &UpstreamInfo, rules: &LockKeyRules, command: &[
     };
     locks.sort_unstable();
     locks.dedup();
-    let needs_data_master = has_data || are_only_script_args || is_watch || &*entry.name == "migrate";
+    let needs_data_master =
+        has_data || has_unknown_keys || are_only_script_args || is_condition || &*entry.name == "migrate";
     let usage = LockKeyUse { needs_data_master, has_wakeup_list_key: has_signal, ..LockKeyUse::lock_keys_only(access) };
     let names: Vec<_> = locks.into_iter().map(Arc::from).collect();
     (!names.is_empty()).then_some(CommandLockKeys { names, usage, are_only_script_args })

@@ -10,7 +10,9 @@ use std::rc::Rc;
 pub use self::keys::{CommandLockKeys, StreamedKeyScanner, find_lock_keys, may_contain_lock_keys};
 use self::tracking::{invalidate_later, tracking_read};
 pub use self::transaction::is_exec_with_lock_writes;
-use self::transaction::{QuorumError, ReplyOrError, exec_with_lock_writes, prepare_queued_lock_write};
+use self::transaction::{
+    QuorumError, ReplyOrError, exec_with_lock_writes, is_exec, prepare_exec_conditions, prepare_queued_lock_write,
+};
 pub use self::unnamed::find_unnamed_lock;
 use self::unnamed::unnamed_lock_error;
 use super::LockClient;
@@ -40,14 +42,21 @@ pub async fn route_quorum_command(
     filter: &LockCommandFilter,
     command: &[u8],
 ) -> SerialResult<bool> {
-    if conn.dedicated().is_some_and(|dedicated| is_exec_with_lock_writes(&dedicated.state, command)) {
-        return exec_with_lock_writes(conn, locks).await;
-    }
-    if !filter.needs_quorum(command) {
+    let has_lock_writes = conn.dedicated().is_some_and(|dedicated| is_exec_with_lock_writes(&dedicated.state, command));
+    if !has_lock_writes && !filter.needs_quorum(command) {
         return Ok(false);
     }
     conn.drain_replies().await?;
     let lock_keys = filter.command_lock_keys(command);
+    if is_exec(command) {
+        if let Some(conditions) =
+            lock_keys.filter(|_| conn.dedicated().is_some_and(|dedicated| dedicated.state.is_multi))
+            && prepare_exec_conditions(conn, locks, conditions).await?
+        {
+            return Ok(true);
+        }
+        return exec_with_lock_writes(conn, locks, command).await;
+    }
     let refusal = filter.unnamed_lock(command).map(|key| error_reply(unnamed_lock_error(key)));
     if let Some(dedicated) = conn.dedicated_mut() {
         // Forward the command as usual: the server itself rejects key commands from subscribers and monitors.

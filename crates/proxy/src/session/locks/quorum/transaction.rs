@@ -4,7 +4,7 @@
 use super::keys::CommandLockKeys;
 use crate::session::backend::{ConnectionState, QueuedLockSnapshots};
 use crate::session::{Connection, Disconnected, LockClient, SerialError, SerialResult};
-use crate::wire::{EXEC_COMMAND, error_reply, error_text};
+use crate::wire::{error_reply, error_text};
 use lockgate_core::domain::LockKey;
 use lockgate_engine::LockError;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
@@ -51,12 +51,13 @@ impl QuorumError {
 
 pub type ReplyOrError = Result<Vec<u8>, QuorumError>;
 
+pub(super) fn is_exec(command: &[u8]) -> bool {
+    args(command).next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"))
+}
+
 /// Whether `command` is the `EXEC` of a transaction that writes lock keys.
 pub fn is_exec_with_lock_writes(state: &ConnectionState, command: &[u8]) -> bool {
-    let mut argv = args(command);
-    state.transaction.lock_snapshots.is_some()
-        && argv.next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"))
-        && argv.next().is_none()
+    state.transaction.lock_snapshots.is_some() && is_exec(command)
 }
 
 /// Queues a read of `lock_keys` in the open transaction, before a command writes them. Returns whether the command was refused.
@@ -119,9 +120,46 @@ fn record_lock_snapshot(
     Ok(keys)
 }
 
-/// Runs the `EXEC` of a transaction that writes lock keys. Returns `false` if the transaction is aborted, so `EXEC` can be forwarded.
-pub async fn exec_with_lock_writes(conn: &mut Connection, locks: &mut LockClient) -> SerialResult<bool> {
-    conn.drain_replies().await?;
+/// Prepares an `EXEC` whose conditions test `lock_keys`. The data master decides them, so it must agree with the majority. Returns whether
+/// the transaction was discarded instead.
+pub async fn prepare_exec_conditions(
+    conn: &mut Connection,
+    locks: &mut LockClient,
+    lock_keys: CommandLockKeys,
+) -> SerialResult<bool> {
+    let mut keys = lock_keys.keys_in_db(conn.key().db);
+    let Some(queue) = conn.dedicated_mut().map(|dedicated| &mut dedicated.state.transaction) else { return Ok(false) };
+    if queue.is_aborted {
+        return Ok(false);
+    }
+    if let Some(written) = &mut queue.lock_snapshots {
+        // With a condition, the reply to a plain `SET` shows whether its key was free.
+        if written.strongest_access == KeyAccess::Overwrite {
+            written.strongest_access = KeyAccess::Create;
+        }
+        keys.retain(|key| !written.keys.contains(key));
+    }
+    if keys.is_empty() {
+        return Ok(false);
+    }
+    let masters = locks.master_callers(conn);
+    let quorum = conn.worker().lock_service().quorum_writes();
+    let Err(error) = conn.while_connected(quorum.route_command(&masters, &keys, lock_keys.usage)).await? else {
+        return Ok(false);
+    };
+    discard_transaction(conn, &error.to_string());
+    Ok(true)
+}
+
+fn discard_transaction(conn: &mut Connection, reason: &str) {
+    if let Some(dedicated) = conn.dedicated_mut() {
+        dedicated.discard_transaction(error_reply(format!("EXECABORT Transaction discarded because of: {reason}")));
+    }
+}
+
+/// Runs `exec` for a transaction that writes lock keys. Returns `false` if the transaction is aborted or has none, so `exec` can be
+/// forwarded.
+pub async fn exec_with_lock_writes(conn: &mut Connection, locks: &mut LockClient, exec: &[u8]) -> SerialResult<bool> {
     let queue = conn.dedicated().map(|dedicated| &dedicated.state.transaction);
     let Some(queue) = queue.filter(|queue| !queue.is_aborted) else { return Ok(false) };
     let Some(QueuedLockSnapshots { keys, exec_indexes, strongest_access }) = queue.lock_snapshots.clone() else {
@@ -140,7 +178,7 @@ pub async fn exec_with_lock_writes(conn: &mut Connection, locks: &mut LockClient
     let reason = match route {
         Ok(CommandRoute::Replicated(pending)) => {
             let report_releases = locks.watch_releases(conn, keys, strongest_access);
-            let reply = exec_and_replicate(conn, masters, pending, &exec_indexes).await?;
+            let reply = exec_and_replicate(conn, masters, pending, &exec_indexes, exec).await?;
             report_releases.into_iter().for_each(|report| report());
             conn.send_reply(&reply.unwrap_or_else(QuorumError::reply));
             return Ok(true);
@@ -148,9 +186,7 @@ pub async fn exec_with_lock_writes(conn: &mut Connection, locks: &mut LockClient
         Ok(_) => "its lock keys cannot be copied to the other masters".to_owned(),
         Err(reason) => reason,
     };
-    if let Some(dedicated) = conn.dedicated_mut() {
-        dedicated.discard_transaction(error_reply(format!("EXECABORT Transaction discarded because of: {reason}")));
-    }
+    discard_transaction(conn, &reason);
     Ok(true)
 }
 
@@ -159,17 +195,18 @@ async fn exec_and_replicate(
     masters: MasterCallers,
     mut pending: PendingReplication,
     positions: &[usize],
+    exec: &[u8],
 ) -> Result<ReplyOrError, Disconnected> {
     let snapshot = key_snapshot_request(pending.keys());
-    let exec = async {
+    let run = async {
         conn.call_on_dedicated(&snapshot).await?;
-        conn.call_on_dedicated(EXEC_COMMAND).await
+        conn.call_on_dedicated(exec).await
     };
-    let reply = pending.await_command(exec).await?;
+    let reply = pending.await_command(run).await?;
     if let Some(dedicated) = conn.dedicated_mut() {
         dedicated.record_internal_exec();
     }
-    // The transaction did not run: the reply is an error, or nil because a watched key has changed.
+    // The transaction did not run: the reply is an error, or nil because a watched key has changed or a condition has failed.
     if !reply.starts_with(b"*") || reply.starts_with(b"*-1") {
         return Ok(Ok(reply));
     }
