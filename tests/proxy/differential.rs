@@ -1,6 +1,7 @@
 //! Seeded differential fuzzing: several sessions send random commands, directly to a server and through Lockgate, and must get the same
 //! replies. tests/proxy/README.md explains how to repeat or extend a run.
 
+mod cluster;
 mod comparer;
 mod connection;
 mod conversation;

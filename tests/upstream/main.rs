@@ -13,6 +13,7 @@ mod cluster_clients;
 mod connection_state;
 mod lost_links;
 mod managed;
+mod newer_commands;
 mod one_address;
 mod outages;
 mod quorum;
