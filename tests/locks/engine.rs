@@ -656,7 +656,11 @@ fn a_crowd_that_comes_and_goes_leaves_nothing_behind() {
 #[test]
 fn a_thousand_waiters_on_one_key_do_not_delay_another() {
     run_scenario(async |server| {
-        let node = Node::with(server, LockSettings { max_queue: 5000, ..settings() });
+        let live = lockgate_engine::LiveSettings::from_config(&lockgate_config::Config {
+            max_queue: 5000,
+            ..Default::default()
+        });
+        let node = Node::with(server, LockSettings { live, ..settings() });
         node.fence("LOCK.ACQUIRE k holder TTL 600000").await;
         for number in 0..1000 {
             let client = node.client();

@@ -35,8 +35,8 @@ pub use lockgate_node::peers::{DirectoryEntry, DiscoveryClients, DiscoveryState,
 pub use lockgate_node::reply::LockReply;
 pub use lockgate_node::sessions::SessionState;
 pub use lockgate_node::settings::{
-    ConnectionPermit, DeadlockMode, FailoverSettings, LiveSetting, LockKeyRule, LockKeyRules, LockLimits, LockSettings,
-    MasterMode, ReloadableRules, RuleCounts, RuleEffect, UserLimits, UserQuota,
+    ConnectionPermit, FailoverSettings, LiveSettings, LockKeyRule, LockKeyRules, LockSettings, MasterMode,
+    ReloadableRules, RuleCounts, RuleEffect, UserLimits, UserQuota, duration_ms,
 };
 pub use lockgate_recovery::RecoveryStatus;
 pub use lockgate_telemetry::events::EventClient;

@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use lockgate_locks::{Locks, Tables};
 use lockgate_node::Node;
@@ -58,7 +57,6 @@ impl Libraries {
             Arc::new(Learner::new(node.clone(), detection_table.clone(), fair_table.clone(), adoption.clone()));
         let set_nx = Arc::new(SetNxRunner {
             node: node.clone(),
-            allows_plain_set_nx: AtomicBool::new(node.settings.allows_plain_set_nx),
             call_ids: tables.call_ids.clone(),
             inherited_positions: tables.inherited_positions.clone(),
             wait_queues: wait_queues.clone(),

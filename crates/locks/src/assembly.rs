@@ -8,7 +8,7 @@ use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_node::Node;
 use lockgate_node::peers::{RpcRequest, WaitNotice};
 use lockgate_node::sessions::SessionState;
-use lockgate_node::settings::{LockKeyRules, LockLimits};
+use lockgate_node::settings::LockKeyRules;
 use lockgate_upstream::router::Router;
 
 use crate::call::{Acquirer, Admission, AsyncMemory, CallIdGenerator, GrantRecorder, Releaser, Updater, Waiters};
@@ -22,8 +22,6 @@ use crate::queue_driver::{PeerNotices, QueueDriver};
 use crate::renewal::Renewals;
 use crate::wait_queues::{InheritedQueuePositions, WaitQueues};
 
-/// Renewed locks may use this multiple of the memory limit for waiting calls.
-const RENEWAL_TO_WAITER_MEMORY_RATIO: u64 = 16;
 const SILENT_END_INTERVAL: Duration = Duration::from_millis(500);
 /// It is no longer than the sleeps of pollers, so the next node knows of an attempt before its retry.
 const WAIT_NOTICE_INTERVAL: Duration = Duration::from_millis(10);
@@ -53,12 +51,10 @@ impl Locks {
         }
     }
 
-    /// Applies the limits on waiters. Existing queues also get the new `max_queue`.
-    pub fn set_limits(&self, limits: &LockLimits) {
-        let Tables { wait_queues, keepalives, .. } = &self.tables;
-        let waiting_max = usize::try_from(limits.max_queue).unwrap_or(usize::MAX);
-        keepalives.set_bytes_max(limits.waiter_bytes_max.saturating_mul(RENEWAL_TO_WAITER_MEMORY_RATIO));
-        wait_queues.set_limits(waiting_max, limits.waiter_bytes_max, limits.promote_after_ms.saturating_mul(1000));
+    /// Updates the state that was built from settings which can change.
+    pub fn on_settings_changed(&self) {
+        self.tables.wait_queues.update_max_waiters();
+        self.queues.deadlocks.update_owner_index();
     }
 
     /// Runs until dropped. No lock is granted before `before_sync` has run once.
@@ -155,13 +151,10 @@ pub struct Tables {
 impl Tables {
     fn new(node: &Arc<Node>, stream: EventStream) -> Self {
         let Node { clock, settings, events, .. } = &**node;
-        let wait_queues = Arc::new(WaitQueues::new(settings.queue_settings(), settings.waiter_bytes_max));
+        let wait_queues = Arc::new(WaitQueues::new(settings.clone()));
         wait_queues
             .set_waiting_allowed(settings.lock_keys.read(LockKeyRules::allows_waiting), MonotonicTime::default());
-        let keepalives =
-            KeepaliveRegistry::new(settings.waiter_bytes_max.saturating_mul(RENEWAL_TO_WAITER_MEMORY_RATIO));
-        let keepalives =
-            Arc::new(keepalives.with_confirmation(node.master_confirmation.clone(), settings.required_replicas));
+        let keepalives = Arc::new(KeepaliveRegistry::new(node.master_confirmation.clone(), settings.required_replicas));
         let holds =
             Arc::new(Holds::new(clock.clone(), settings.clone(), keepalives.clone(), stream.clone(), events.clone()));
         Tables {
@@ -188,12 +181,13 @@ impl Queues {
     fn new(node: &Arc<Node>, Tables { stream, wait_queues, keepalives, holds, .. }: &Tables) -> Self {
         let confirmation = Arc::new(LeaseConfirmation::new(node.clone(), node.master_confirmation.clone()));
         let deadlocks = Arc::new(DeadlockDetector::new(
+            node.settings.clone(),
             node.clock.clone(),
             node.membership.clone(),
             wait_queues.clone(),
             holds.clone(),
         ));
-        deadlocks.configure(node.settings.deadlock_mode, node.settings.victim_policy);
+        deadlocks.update_owner_index();
         let queue_driver = Arc::new(QueueDriver {
             node: node.clone(),
             watched_keys: Default::default(),

@@ -2,13 +2,12 @@
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
-use std::time::Duration;
 
 use lockgate_config::url::{Password, Upstream};
-use lockgate_config::{Config, DeadlockModeConfig, ScriptConfig};
+use lockgate_config::{Config, ScriptConfig};
 use lockgate_engine::signing::SigningKey;
 use lockgate_engine::{
-    DeadlockMode, FailoverSettings, LockKeyRules, LockLimits, LockSettings, MasterMode, ReloadableRules, UserLimits,
+    FailoverSettings, LiveSettings, LockKeyRules, LockSettings, MasterMode, ReloadableRules, UserLimits, duration_ms,
 };
 use lockgate_health::HealthThresholds;
 use lockgate_resp::commands::lock_scripts::{LockScript, LockScriptReplies, LockScripts};
@@ -16,21 +15,9 @@ use lockgate_store::KeyLayout;
 use lockgate_upstream::connect::Connector;
 use lockgate_upstream::links::{LinkSettings, RejoinTiming};
 
-fn duration_ms(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
 pub fn lock_key_rules(config: &Config) -> LockKeyRules {
     let scripts = LockScripts::builtin_and_custom(config.lock_scripts.iter().map(lock_script_from_config));
     LockKeyRules::with_global_mode(config.mode, &config.lock_keys).with_scripts(scripts)
-}
-
-pub fn deadlock_mode(config: &Config) -> DeadlockMode {
-    match config.deadlock.mode {
-        DeadlockModeConfig::Detect => DeadlockMode::Detect,
-        DeadlockModeConfig::Prevent => DeadlockMode::Prevent,
-        DeadlockModeConfig::Off => DeadlockMode::Off,
-    }
 }
 
 fn lock_script_from_config(script: &ScriptConfig) -> LockScript {
@@ -69,31 +56,10 @@ pub fn link_settings(config: &Config) -> LinkSettings {
     }
 }
 
-pub fn lock_limits(config: &Config) -> LockLimits {
-    LockLimits {
-        default_ttl_ms: duration_ms(config.default_ttl),
-        max_ttl_ms: duration_ms(config.max_ttl.unwrap_or_default()),
-        max_wait_ms: duration_ms(config.max_wait),
-        max_queue: config.max_queue as u64,
-        waiter_bytes_max: config.limits.waiting_bytes.0 as u64,
-        owner_bytes_max: config.limits.owner.0 as u64,
-        meta_bytes_max: config.limits.meta.0 as u64,
-        promote_after_ms: duration_ms(config.promote_after.unwrap_or_default()),
-    }
-}
-
 pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
-    let limits = lock_limits(config);
     LockSettings {
-        default_ttl_ms: limits.default_ttl_ms.into(),
-        max_ttl_ms: limits.max_ttl_ms.into(),
-        max_wait_ms: limits.max_wait_ms.into(),
-        max_queue: limits.max_queue,
-        waiter_bytes_max: limits.waiter_bytes_max,
+        live: LiveSettings::from_config(config),
         fair_bytes_max: config.limits.fair_memory.0 as u64,
-        owner_bytes_max: limits.owner_bytes_max.into(),
-        meta_bytes_max: limits.meta_bytes_max.into(),
-        promote_after_ms: limits.promote_after_ms,
         lock_keys: ReloadableRules::new(lock_key_rules(config)),
         user_limits: UserLimits::from_config(&config.acl.limits),
         required_replicas: config.wait_replicas,
@@ -110,9 +76,6 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
             _ => MasterMode::One,
         },
         is_upstream_embedded: config.upstream == Upstream::Embedded,
-        allows_plain_set_nx: config.fallback,
-        deadlock_mode: deadlock_mode(config),
-        victim_policy: config.deadlock.victim,
         url_db: config.upstream.db(),
         initial_db: config.initial_db(),
         heartbeat_ms: duration_ms(config.nodes.heartbeat),

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::clients::{ClientPause, ClientRegistry, OutputBufferBudget};
 use crate::discovery::MasterNames;
 use crate::drain::{ReloadPrompts, ShutdownRedirect};
-use crate::settings::{deadlock_mode, lock_key_rules, lock_limits};
+use crate::settings::lock_key_rules;
 use crate::unsent_subscriptions::UnsentSubscriptions;
 use crate::users::{AclAccounts, AuthThrottle, LocalUpstream, LoginRequirement};
 use crate::warmup::LinkWarmupChannels;
@@ -209,8 +209,7 @@ fn subscribe_to_config_changes(
     let rule_settings_of = |config: &Config| (config.mode, config.lock_keys.clone(), config.lock_scripts.clone());
     let rule_settings = Mutex::new(rule_settings_of(config));
     live.on_change(move |config| {
-        lock_service.set_limits(&lock_limits(config));
-        lock_service.user_limits().replace(&config.acl.limits);
+        lock_service.apply_config(config);
         let mut rule_settings = rule_settings.lock();
         // Replacing the lock key rules resets their counters, so do it only if their settings changed.
         let new_settings = rule_settings_of(config);
@@ -218,8 +217,6 @@ fn subscribe_to_config_changes(
             lock_service.set_rules(lock_key_rules(config));
             *rule_settings = new_settings;
         }
-        lock_service.set_plain_set_nx_fallback(config.fallback);
-        lock_service.set_deadlock_policy(deadlock_mode(config), config.deadlock.victim);
         registry.set_max_clients(config.limits.connections);
         close_when_unavailable.store(config.when_away == UnavailablePolicy::Close, Ordering::Relaxed);
     });

@@ -1,7 +1,7 @@
 //! The ledgers of all keys, shared by the workers. A record enters only from an epoch that this node has not left.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -74,7 +74,7 @@ pub struct LeaseRegistry {
     numbers: HighestNumbers,
     started_at: Instant,
     /// The lease that is assumed for a hold that another node has granted.
-    pub(crate) lease_max_ms: u64,
+    lease_max_ms: AtomicU64,
     has_peers: AtomicBool,
     knows_other_nodes: AtomicBool,
     is_check_due: AtomicBool,
@@ -105,7 +105,7 @@ impl LeaseRegistry {
             rules,
             numbers: HighestNumbers::default(),
             started_at: Instant::now(),
-            lease_max_ms,
+            lease_max_ms: AtomicU64::new(lease_max_ms),
             has_peers: AtomicBool::new(false),
             knows_other_nodes: AtomicBool::new(false),
             is_check_due: AtomicBool::new(false),
@@ -118,6 +118,16 @@ impl LeaseRegistry {
     #[must_use]
     pub fn with_url_db(self, db: Db) -> LeaseRegistry {
         LeaseRegistry { roster_db: Arc::new(RosterDatabase::new(db)), ..self }
+    }
+
+    /// The assumed lease never falls, because a hold that was granted under a higher limit may still exist.
+    pub fn raise_lease_max(&self, lease_max_ms: u64) {
+        self.lease_max_ms.fetch_max(lease_max_ms, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn lease_max_ms(&self) -> u64 {
+        self.lease_max_ms.load(Ordering::Relaxed)
     }
 
     pub fn roster_db(&self) -> &Arc<RosterDatabase> {

@@ -180,3 +180,34 @@ fn after_a_flush_a_lock_is_kept_only_for_a_poller_that_retries() {
     assert!(is_set_nx_refused(&mut client, "newcomer"));
     assert_eq!(cat.run(&set_nx("cat")), ok());
 }
+
+#[test]
+fn a_changed_max_queue_limits_the_pollers() {
+    let fixture = Fixture::with_config(&format!("max_queue = 1\n{RULES}"));
+    let mut holder = fixture.client();
+    holder.run(&set_nx("holder"));
+    assert_eq!(holder.run("LOCK.CONFIG SET max_queue 2"), ok());
+    start_polling(&mut ["ann", "bob", "cat"].map(|name| (name, fixture.client())), is_set_nx_refused);
+    // They retry in the reverse order, so the first finds no room.
+    assert_eq!(queue(&fixture.lockgate, "job"), ["bob", "cat"].map(token));
+}
+
+#[test]
+fn pollers_are_listed_among_waiters_by_a_changed_promote_after() {
+    let fixture = Fixture::with_config(RULES);
+    let mut holder = fixture.client();
+    holder.run(&set_nx("holder"));
+    assert_eq!(holder.run("LOCK.CONFIG SET promote_after 1h"), ok());
+    start_polling(&mut [("ann", fixture.client())], is_set_nx_refused);
+    let mut bob = fixture.client();
+    bob.ask_line("LOCK.ACQUIRE job bob WAIT 60000 PRIORITY low");
+    await_listed(&fixture.lockgate, "job", "bob");
+    let listed = || {
+        assert!(is_set_nx_refused(&mut fixture.client(), "ann"));
+        queue(&fixture.lockgate, "job")
+    };
+    assert_eq!(listed(), [token("ann"), "bob".into()]);
+    // The queue keeps its value, and so do the pollers that are ranked beside it.
+    assert_eq!(holder.run("LOCK.CONFIG SET promote_after 0s"), ok());
+    assert_eq!(listed(), [token("ann"), "bob".into()]);
+}

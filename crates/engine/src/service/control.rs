@@ -1,12 +1,10 @@
 //! Live settings, shutdown, and access to the components that the proxy and the admin server use.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use lockgate_config::Mode;
+use lockgate_config::{Config, Mode};
 use lockgate_core::domain::LockKey;
-use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_health::webhook::Webhook;
 use lockgate_inspect::health::{UpstreamHealth, run_event_webhook};
 use lockgate_inspect::query::QueueLengths;
@@ -18,7 +16,7 @@ use lockgate_locks::context::RequestContext;
 use lockgate_locks::wait_queues::send_queue_positions;
 use lockgate_node::Node;
 use lockgate_node::peers::{Membership, PeerConfigSync};
-use lockgate_node::settings::{DeadlockMode, LockKeyRules, LockLimits, ReloadableRules, UserLimits};
+use lockgate_node::settings::{LockKeyRules, ReloadableRules, UserLimits};
 use lockgate_store::{CLOCK_READING_DELAY_MAX_US, ChangeHints, KeyLayout};
 use lockgate_telemetry::events::EventHub;
 use lockgate_telemetry::panic_guard::BoxedTask;
@@ -30,27 +28,16 @@ use lockgate_upstream::topology::Topology;
 use super::LockService;
 
 impl LockService {
-    pub fn set_deadlock_policy(&self, mode: DeadlockMode, victim: VictimPolicy) {
-        self.locks.queues.deadlocks.configure(mode, victim);
-    }
-
-    /// Applies `limits` to new calls. Existing queues also get the new `max_queue`.
-    pub fn set_limits(&self, limits: &LockLimits) {
+    /// Applies the settings that can change at run time, apart from the rules, and updates what is derived from them.
+    pub fn apply_config(&self, config: &Config) {
         let Node { settings, store, .. } = &*self.node;
-        settings.default_ttl_ms.set(limits.default_ttl_ms);
-        settings.max_ttl_ms.set(limits.max_ttl_ms);
+        settings.live.replace(config);
+        settings.user_limits.replace(&config.acl.limits);
+        // The store is below the settings, so it cannot read them itself.
         store.set_restart_guard_ms(settings.restart_guard_ms());
-        settings.max_wait_ms.set(limits.max_wait_ms);
-        settings.owner_bytes_max.set(limits.owner_bytes_max);
-        settings.meta_bytes_max.set(limits.meta_bytes_max);
-        // Upstream queues must outlive the longest wait that may have started.
         store.raise_queue_ttl(settings.queue_ttl_ms());
-        self.locks.set_limits(limits);
-    }
-
-    /// Sets whether a `SET NX` that cannot be queued is forwarded as the plain command.
-    pub fn set_plain_set_nx_fallback(&self, is_allowed: bool) {
-        self.libraries.set_nx.allows_plain_set_nx.store(is_allowed, Ordering::Relaxed);
+        store.leases().raise_lease_max(settings.unseen_lease_ms());
+        self.locks.on_settings_changed();
     }
 
     /// Applies new rules and mode to new calls. If waiting is disabled, current waiters get nil. Held locks are still renewed and released.

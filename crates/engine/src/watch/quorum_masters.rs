@@ -41,7 +41,7 @@ pub async fn watch_quorum_masters(settings: &LockSettings, store: &Store, queues
     let links = masters.iter().enumerate().map(|(index, master)| links.keep_connected(index, master));
     let lock_keys = LockKeySettings {
         is_rule_key: &|name| settings.lock_keys.matches(name),
-        max_owner_bytes: &|| settings.owner_bytes_max.get(),
+        max_owner_bytes: &|| settings.live.owner_bytes_max(),
     };
     let review = store.guard_review().run(|db| router.service_caller(db), router.default_db(), lock_keys);
     join(join_all(links), review).await;

@@ -32,7 +32,7 @@ impl LocalWaiters {
     /// The pollers of `key` that are not in its wait queue, in order of arrival.
     pub fn unqueued_pollers(&self, key: &LockKey) -> Vec<Waiter> {
         let now = self.node.clock.now();
-        let promote_after_us = self.node.settings.promote_after_ms.saturating_mul(1000);
+        let promote_after_us = self.wait_queues.promote_after_us(key);
         let mut pollers = self.fair_table.map_pollers(key, |poller| {
             let position = QueuePosition { arrival_us: poller.first_attempt.arrival_us, first_call_id: CallId(0) };
             Waiter {
@@ -57,16 +57,13 @@ impl LocalWaiters {
             return Vec::new();
         }
         let now = self.node.clock.now();
+        let promote_after_us = self.wait_queues.promote_after_us(key);
         let to_waiter = |attempt: &TakeAttempt| {
             let waited_us = now.micros_since(attempt.first_at);
             let arrival_us = self.node.store.fences().upstream_now_us().saturating_sub(waited_us);
             let position = QueuePosition { arrival_us, first_call_id: CallId(0) };
             Waiter {
-                rank: WaiterRank::new(
-                    PriorityLevel::Normal,
-                    position,
-                    self.node.settings.promote_after_ms.saturating_mul(1000),
-                ),
+                rank: WaiterRank::new(PriorityLevel::Normal, position, promote_after_us),
                 owner: attempt.token.clone(),
                 priority: PriorityLevel::Normal,
                 waited_ms: waited_us / 1000,

@@ -95,7 +95,7 @@ impl Attempt<'_> {
             turn_changed: self.turn_changed.clone(),
         };
         if state.queue().is_none_or(|queue| queue.get(id.token_hash).is_none()) {
-            let pollers_max = self.pollers_max.unwrap_or(self.fair.node.settings.max_queue);
+            let pollers_max = self.pollers_max.unwrap_or_else(|| self.fair.node.settings.live.max_queue() as u64);
             self.fair.add_poller(state, (self.token, id), first_attempt, client.clone(), pollers_max)?;
         }
         Some(state.queue()?.on_retry(id, client, arrived_at))

@@ -74,7 +74,13 @@ impl FairKeys {
         let first_attempt = FirstAttempt { reply: attempt.refusal, ..self.first_attempt(attempt.first_at) };
         self.update(key, |state| {
             if state.queue().is_none_or(|queue| queue.get(id.token_hash).is_none()) {
-                self.add_poller(state, (token, id), first_attempt, client.clone(), self.node.settings.max_queue)?;
+                self.add_poller(
+                    state,
+                    (token, id),
+                    first_attempt,
+                    client.clone(),
+                    self.node.settings.live.max_queue() as u64,
+                )?;
                 let queue = state.queue()?;
                 queue.on_sleep(id.token_hash, false, attempt.previous_at);
                 queue.on_retry(id, client, attempt.last_at);

@@ -7,7 +7,6 @@ use std::future::pending;
 use std::ops::ControlFlow;
 use std::slice;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use lockgate_config::owner_pointer::owner_at;
@@ -40,8 +39,6 @@ use crate::logic::fair::{ContenderId, Turn, delay_limit_ms};
 /// Runs the `SET NX` calls on lock keys.
 pub struct SetNxRunner {
     pub node: Arc<Node>,
-    /// Whether a `SET NX` that cannot be queued is forwarded as the plain command.
-    pub allows_plain_set_nx: AtomicBool,
     pub call_ids: Arc<CallIdGenerator>,
     pub inherited_positions: Arc<InheritedQueuePositions>,
     pub wait_queues: Arc<WaitQueues>,
@@ -278,7 +275,7 @@ impl SetNxCall<'_> {
         loop {
             if matches!(result, Err(LockError::CannotQueue(_))) {
                 requester.on_script_rejected();
-                if self.runner.allows_plain_set_nx.load(Ordering::Relaxed) {
+                if self.runner.node.settings.live.allows_plain_set_nx() {
                     record_set_nx_fallback(self.runner, self.key);
                     result = Box::pin(self.send_without_script()).await;
                 }

@@ -22,6 +22,9 @@ use crate::events::{Event, EventStream};
 use crate::holds::{Holds, KeepaliveRegistry};
 use crate::value::parse_holder;
 
+/// Renewed locks may use this multiple of the memory limit for waiting calls.
+const RENEWAL_MEMORY_RATIO: u64 = 16;
+
 /// Counts the requested locks against the user's `max_locks` until the call ends. `None` for a user without a limit.
 type QuotaReservation = Result<Option<UserLimitGuard>, LockError>;
 
@@ -42,8 +45,8 @@ impl Admission {
             return Err(LockError::ReservedKey);
         }
         let limits = LockArgLimits {
-            owner_max_bytes: settings.owner_bytes_max.get(),
-            meta_max_bytes: settings.meta_bytes_max.get(),
+            owner_max_bytes: settings.live.owner_bytes_max(),
+            meta_max_bytes: settings.live.meta_bytes_max(),
         };
         if let Some(line) = command.arg_too_long_error(&limits) {
             return Err(LockError::TooLong(line));
@@ -74,7 +77,7 @@ impl Admission {
         }
         if let (Some(key), LockCommand::Acquire(args)) = (key, command)
             && args.binding != LockConnectionBinding::None
-            && !keepalives.has_room(key, args.owner.as_bytes())
+            && !keepalives.has_room(key, args.owner.as_bytes(), settings.live.waiter_bytes_max() * RENEWAL_MEMORY_RATIO)
         {
             return Err(LockError::RenewalMemoryFull);
         }

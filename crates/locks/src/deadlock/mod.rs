@@ -10,7 +10,7 @@ mod search;
 pub use search::DeadlockSearch;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use lockgate_core::domain::{CallId, FastSet, LockKey, MonotonicTime, OwnerId, PriorityLevel};
 use lockgate_core::locks::ValueSpec;
@@ -20,7 +20,7 @@ use lockgate_core::locks::wait::{Hold, LockWait, WaitEdge, WaitId, WaitReport};
 use lockgate_node::clock::Clock;
 use lockgate_node::hold_id::HoldId;
 use lockgate_node::peers::{Membership, RpcArgs, encode_number};
-use lockgate_node::settings::DeadlockMode;
+use lockgate_node::settings::LockSettings;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -39,10 +39,7 @@ const REPORTED_WAITS_MAX: usize = 10_000;
 
 /// This node's wait-for graph, and the waiting calls that are queued for a deadlock search.
 pub struct DeadlockDetector {
-    policy: Mutex<(DeadlockMode, VictimPolicy)>,
-    /// Whether deadlock detection is off. Readable without locking `policy`.
-    is_off: AtomicBool,
-
+    settings: Arc<LockSettings>,
     graph: Mutex<WaitGraph>,
     /// The number of waits in `graph`. Lets uncontended grants skip its mutex.
     wait_count: AtomicUsize,
@@ -55,10 +52,15 @@ pub struct DeadlockDetector {
 }
 
 impl DeadlockDetector {
-    pub fn new(clock: Clock, membership: Arc<Membership>, wait_queues: Arc<WaitQueues>, holds: Arc<Holds>) -> Self {
+    pub fn new(
+        settings: Arc<LockSettings>,
+        clock: Clock,
+        membership: Arc<Membership>,
+        wait_queues: Arc<WaitQueues>,
+        holds: Arc<Holds>,
+    ) -> Self {
         DeadlockDetector {
-            policy: Mutex::default(),
-            is_off: AtomicBool::new(false),
+            settings,
             graph: Mutex::default(),
             wait_count: AtomicUsize::new(0),
             calls_to_search: Mutex::default(),
@@ -70,15 +72,10 @@ impl DeadlockDetector {
         }
     }
 
-    pub fn configure(&self, mode: DeadlockMode, policy: VictimPolicy) {
-        let policy = match mode {
-            // The call that closes a cycle is the most recent one.
-            DeadlockMode::Prevent => VictimPolicy::Requester,
-            DeadlockMode::Detect | DeadlockMode::Off => policy,
-        };
-        *self.policy.lock() = (mode, policy);
-        self.is_off.store(mode == DeadlockMode::Off, Ordering::Relaxed);
-        self.holds.set_indexes_owners(policy == VictimPolicy::FewestLocks && mode != DeadlockMode::Off);
+    /// Has the holds indexed by owner while the victim policy counts an owner's locks.
+    pub fn update_owner_index(&self) {
+        let counts_locks = self.settings.live.deadlock_policy().victim == VictimPolicy::FewestLocks;
+        self.holds.set_indexes_owners(counts_locks && !self.is_off());
     }
 
     #[cfg(any(test, feature = "testing"))]
@@ -87,7 +84,7 @@ impl DeadlockDetector {
     }
 
     pub fn is_off(&self) -> bool {
-        self.is_off.load(Ordering::Relaxed)
+        !self.settings.live.detects_deadlocks()
     }
 
     /// Records in the wait-for graph that `connection` acquired the hold `id`. The hold must already be in the table of holds, where later
@@ -326,15 +323,15 @@ mod tests {
     use super::*;
     use crate::logic::queue::{Event, ObservedLock};
     use crate::value::parse_holder;
-    use lockgate_node::settings::LockSettings;
 
     #[test]
     fn a_late_script_reply_does_not_overwrite_a_newer_holder() {
         let settings = LockSettings::default();
         let clock = Clock::start(settings.clock.clone());
-        let wait_queues = Arc::new(WaitQueues::new(settings.queue_settings(), settings.waiter_bytes_max));
+        let wait_queues = Arc::new(WaitQueues::new(Arc::default()));
         let holds = Arc::new(Holds::with_settings(settings, Default::default()));
-        let deadlocks = DeadlockDetector::new(clock.clone(), Arc::default(), wait_queues.clone(), holds);
+        let deadlocks =
+            DeadlockDetector::new(Arc::default(), clock.clone(), Arc::default(), wait_queues.clone(), holds);
         let key = LockKey::new(0, b"k");
         let now = clock.now();
         // Any event that keeps a queue alive will do.

@@ -22,7 +22,6 @@ use lockgate_core::value::mode_of;
 use lockgate_node::Node;
 use lockgate_node::error::LockError;
 use lockgate_node::peers::{RPC_TIMEOUT, RpcRequest};
-use lockgate_node::settings::DeadlockMode;
 use lockgate_store::HoldSelection;
 use lockgate_upstream::router::Router;
 
@@ -262,7 +261,7 @@ impl DeadlockSearch<'_> {
 
     /// Aborts the victim if it is local, and returns its call. Otherwise asks the victim's node to verify the cycle.
     async fn abort_victim(&self, cycle: &DeadlockCycle) -> Option<CallId> {
-        let (_, policy) = *self.deadlocks.policy.lock();
+        let policy = self.node.settings.live.deadlock_policy().victim;
         let locks = match policy {
             VictimPolicy::FewestLocks => self.count_locks_by_owner(cycle).await?,
             _ => FastMap::default(),
@@ -279,8 +278,8 @@ impl DeadlockSearch<'_> {
         let effects = self.wait_queues.dispatch_event(&victim.key, event, None, self.node.clock.now())?;
         let has_ended = effects.answered_count > 0;
         if has_ended {
-            let (mode, policy) = *self.deadlocks.policy.lock();
-            let policy = if mode == DeadlockMode::Prevent { "prevent" } else { policy.name() };
+            let policy = self.node.settings.live.deadlock_policy();
+            let policy = if policy.prevents { "prevent" } else { policy.victim.name() };
             self.stream.emit(events::Event::Deadlock { cycle, victim, policy }, self.node.clock.now());
         }
         (self.execute_effects)(effects, &victim.key);

@@ -65,7 +65,6 @@ pub struct WaitQueueTotals {
     pub waiter_count: AtomicU64,
     /// Bytes held for calls and reserved positions, including their keys.
     pub bytes: AtomicU64,
-    pub max_bytes: AtomicU64,
 }
 
 /// What a lock call must do next, after it has passed an event to its wait queue.
@@ -103,9 +102,9 @@ pub struct QueueEffects {
 
 impl WaitQueueTotals {
     /// Whether `request` fits within the memory limit for waiting calls.
-    pub fn has_room(&self, key: &LockKey, request: &AcquireRequest) -> bool {
+    pub fn has_room(&self, key: &LockKey, request: &AcquireRequest, bytes_max: u64) -> bool {
         let more = (key.name.len() + request.size_bytes()) as u64;
-        self.bytes.load(Ordering::Relaxed).saturating_add(more) <= self.max_bytes.load(Ordering::Relaxed)
+        self.bytes.load(Ordering::Relaxed).saturating_add(more) <= bytes_max
     }
 
     /// Updates the totals after one queue's `(waiters, bytes)` changed. Wrapping arithmetic makes the addition work for decreases too.

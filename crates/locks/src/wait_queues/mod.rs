@@ -12,14 +12,15 @@ pub use inherited_positions::{InheritedQueuePositions, send_queue_positions};
 use std::collections::hash_map::Entry;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Waker;
 
 use lockgate_core::domain::{CallId, FastMap, KeyHashMap, LockKey, MonotonicTime};
 use lockgate_core::locks::rank::QueuePosition;
-use lockgate_core::locks::{Grant, KeyMask, QueueSettings, RankInput};
+use lockgate_core::locks::{Grant, KeyMask, RankInput};
 use lockgate_node::error::LockError;
 use lockgate_node::peers::WaiterPosition;
+use lockgate_node::settings::LockSettings;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -64,10 +65,7 @@ impl WaitQueueShard {
 pub struct WaitQueues {
     shards: Vec<Mutex<WaitQueueShard>>,
     last_queue_id: AtomicU64,
-    settings: QueueSettings,
-    /// The current waiter limit. This field and `promote_after_us` override the initial settings, because a reload can change them.
-    max_waiters_per_key: AtomicUsize,
-    promote_after_us: AtomicU64,
+    settings: Arc<LockSettings>,
     is_closing: AtomicBool,
     /// Set while the global mode is `off`.
     is_waiting_disabled: AtomicBool,
@@ -76,39 +74,31 @@ pub struct WaitQueues {
 }
 
 impl WaitQueues {
-    /// `waiting_bytes` limits the memory of all waiting calls together.
-    pub fn new(settings: QueueSettings, waiting_bytes: u64) -> Self {
-        let totals = WaitQueueTotals { max_bytes: AtomicU64::new(waiting_bytes), ..WaitQueueTotals::default() };
+    pub fn new(settings: Arc<LockSettings>) -> Self {
         let shards = (0..SHARD_COUNT).map(|_| Mutex::default()).collect();
         WaitQueues {
             shards,
             last_queue_id: AtomicU64::new(0),
-            max_waiters_per_key: AtomicUsize::new(settings.max_waiters),
-            promote_after_us: AtomicU64::new(settings.promote_after_us),
             settings,
             is_closing: AtomicBool::new(false),
             is_waiting_disabled: AtomicBool::new(false),
-            totals: Arc::new(totals),
+            totals: Arc::default(),
             awaited_keys: AwaitedKeys::default(),
         }
     }
 
-    /// Sets the waiter and memory limits for all queues, and `promote_after_us` for new ones.
-    pub fn set_limits(&self, waiting_max: usize, waiting_bytes: u64, promote_after_us: u64) {
-        self.totals.max_bytes.store(waiting_bytes, Ordering::Relaxed);
-        self.max_waiters_per_key.store(waiting_max, Ordering::Relaxed);
-        self.promote_after_us.store(promote_after_us, Ordering::Relaxed);
+    /// Gives the existing queues the current `max_queue`. Their other settings stay as they were when each queue was created.
+    pub fn update_max_waiters(&self) {
+        let max_waiters = self.max_waiters_per_key();
         for shard in &self.shards {
-            shard.lock().entries.values_mut().for_each(|entry| entry.queue.set_max_waiters(waiting_max));
+            shard.lock().entries.values_mut().for_each(|entry| entry.queue.set_max_waiters(max_waiters));
         }
     }
 
-    fn settings(&self) -> QueueSettings {
-        QueueSettings {
-            max_waiters: self.max_waiters_per_key.load(Ordering::Relaxed),
-            promote_after_us: self.promote_after_us.load(Ordering::Relaxed),
-            ..self.settings
-        }
+    /// The `promote_after` by which the waiters of `key` are ranked, in µs.
+    pub fn promote_after_us(&self, key: &LockKey) -> u64 {
+        let of_queue = self.lock_shard(key).entries.get(key).map(|entry| entry.queue.promote_after_us());
+        of_queue.unwrap_or_else(|| self.settings.queue_settings().promote_after_us)
     }
 
     /// Adds a call to the queue of `key`, or to the fast path.
@@ -118,14 +108,18 @@ impl WaitQueues {
             && let Some(call) = self.try_fast_path_locked(&mut shard, key, &request, now)
         {
             let effects = QueueEffects {
-                next_call_action: Some(NextAction::Attempt(call.rank_input(&self.settings()), call.grant_input())),
+                next_call_action: Some(NextAction::Attempt(
+                    call.rank_input(&self.settings.queue_settings()),
+                    call.grant_input(),
+                )),
                 ..QueueEffects::default()
             };
             return EnqueueResult { has_queue: false, effects, is_over_memory_limit: false };
         }
         self.move_fast_path_to_queue(&mut shard, key);
         let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
-        let is_over_memory_limit = (request.may_wait || request.ticket_ms > 0) && !self.totals.has_room(key, &request);
+        let is_over_memory_limit =
+            (request.may_wait || request.ticket_ms > 0) && !self.totals.has_room(key, &request, self.bytes_max());
         if is_over_memory_limit || self.are_waits_ended() {
             request.may_wait = false;
             request.ticket_ms = 0;
@@ -178,11 +172,11 @@ impl WaitQueues {
         now: MonotonicTime,
     ) -> Option<(RankInput, u64)> {
         let mut shard = self.lock_shard(key);
-        if request.may_wait && (self.are_waits_ended() || !self.totals.has_room(key, request)) {
+        if request.may_wait && (self.are_waits_ended() || !self.totals.has_room(key, request, self.bytes_max())) {
             return None;
         }
         let call = self.try_fast_path_locked(&mut shard, key, request, now)?;
-        Some((call.rank_input(&self.settings()), call.queue_id()))
+        Some((call.rank_input(&self.settings.queue_settings()), call.queue_id()))
     }
 
     /// Whether `key` has neither a queue nor a fast-path call on this node.
@@ -451,12 +445,12 @@ impl WaitQueues {
     }
 
     pub fn max_waiters_per_key(&self) -> usize {
-        self.max_waiters_per_key.load(Ordering::Relaxed)
+        self.settings.live.max_queue()
     }
 
     /// The memory limit for waiting calls, in bytes.
     pub fn bytes_max(&self) -> u64 {
-        self.totals.max_bytes.load(Ordering::Relaxed)
+        self.settings.live.waiter_bytes_max()
     }
 
     pub fn total_waiters(&self) -> u64 {
@@ -552,7 +546,7 @@ impl WaitQueues {
         if may_wait {
             self.awaited_keys.add(key);
         }
-        let mut entry = QueueEntry::new(fast_path.into_wait_queue(self.settings()), key, &self.totals);
+        let mut entry = QueueEntry::new(fast_path.into_wait_queue(self.settings.queue_settings()), key, &self.totals);
         entry.mailboxes.insert(call, CallMailbox::new(may_wait));
         self.totals.update((0, 0), entry.waiters_and_bytes());
         shard.entries.insert(key.clone(), Box::new(entry));
@@ -566,7 +560,7 @@ impl WaitQueues {
 
     fn new_entry(&self, key: &LockKey, now: MonotonicTime) -> Box<QueueEntry> {
         let queue_id = self.last_queue_id.fetch_add(1, Ordering::Relaxed) + 1;
-        Box::new(QueueEntry::new(WaitQueue::with_id(self.settings(), queue_id, now), key, &self.totals))
+        Box::new(QueueEntry::new(WaitQueue::with_id(self.settings.queue_settings(), queue_id, now), key, &self.totals))
     }
 
     fn remove_if_idle(shard: &mut WaitQueueShard, key: &LockKey) {
@@ -593,7 +587,6 @@ mod tests {
     use crate::logic::queue::{AttemptOutcome, GrantInput, ObservedLock, Principal};
     use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
     use lockgate_core::locks::{HandOverTask, ValueSpec};
-    use lockgate_node::settings::LockSettings;
 
     const NOW: MonotonicTime = MonotonicTime(1_000_000);
 
@@ -619,7 +612,7 @@ mod tests {
     }
 
     fn shards() -> WaitQueues {
-        WaitQueues::new(LockSettings::default().queue_settings(), 1 << 20)
+        WaitQueues::new(Arc::default())
     }
 
     /// Adds a call and returns the input for its attempt.
@@ -761,7 +754,11 @@ mod tests {
     #[test]
     fn changed_rules_apply_to_new_queues() {
         let shards = shards();
-        shards.set_limits(3, 1 << 20, 5000);
+        let reload = |ms| {
+            let promote_after = Some(std::time::Duration::from_millis(ms));
+            shards.settings.live.replace(&lockgate_config::Config { promote_after, ..Default::default() });
+        };
+        reload(5);
         for (call, owner) in [(1, "ann"), (2, "bob")] {
             let entered = shards.add_call(&key(), request(call, owner), NOW);
             let Some(NextAction::Attempt(rank_input, grant_input)) = entered.effects.next_call_action else {
@@ -769,6 +766,8 @@ mod tests {
             };
             assert_eq!(rank_input.promote_after_us, 5000);
             refused(&shards, call, &grant_input);
+            reload(7);
         }
+        assert_eq!([key(), LockKey::new(0, b"idle")].map(|key| shards.promote_after_us(&key)), [5000, 7000]);
     }
 }

@@ -1,22 +1,22 @@
-//! The lock service's settings, and the subset that can change at run time.
+//! The lock service's settings. Those that can change at run time are in `live`, `lock_keys` and `user_limits`.
 
 mod lease_limit;
+mod live;
 mod pattern;
 mod rules;
 mod user_limits;
 
 pub use lease_limit::{LeaseLimit, LimitSetting};
+pub use live::{DeadlockPolicy, LiveSettings, duration_ms};
 pub use rules::{LockKeyRule, LockKeyRules, ReloadableRules, RuleCounts, RuleEffect};
 pub use user_limits::{ConnectionPermit, UserLimitGuard, UserLimits, UserQuota};
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use lockgate_config::GUARDED_MAX_TTL;
 use lockgate_core::detect::TokenForm;
 use lockgate_core::domain::{Db, LockKey, ReplicaRequirement, WallClock};
 use lockgate_core::locks::QueueSettings;
-use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::recovery::RecordRules;
 use lockgate_health as health;
 use lockgate_health::webhook::Webhook;
@@ -31,17 +31,6 @@ const GUARDED_MAX_TTL_MS: u64 = GUARDED_MAX_TTL.as_secs() * 1000;
 /// Where leases have no limit, the release of a hold whose grant this node has not seen is remembered for this long. A master that comes
 /// back with even older data keeps that lock until its lease ends.
 const UNSEEN_RELEASE_RETENTION_MS: u64 = 2 * 60 * 60 * 1000;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum DeadlockMode {
-    /// Abort one call in each cycle.
-    #[default]
-    Detect,
-    /// Refuse the call that would close a cycle.
-    Prevent,
-    /// Let the waits time out.
-    Off,
-}
 
 /// Whether one master or a quorum of masters decides on grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -81,23 +70,11 @@ impl Default for FailoverSettings {
 }
 
 /// Settings of the lock engine. Times are in milliseconds.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub struct LockSettings {
-    /// The lease for calls without a TTL.
-    pub default_ttl_ms: LiveSetting,
-    /// 0 if `max_ttl` is not set.
-    pub max_ttl_ms: LiveSetting,
-    pub max_wait_ms: LiveSetting,
-    /// Most waiters of one key on this node.
-    pub max_queue: u64,
-    /// Limit on the total size of the keys, owners and META of all waiting calls on this node.
-    pub waiter_bytes_max: u64,
+    pub live: LiveSettings,
     /// Limit on the memory of the pollers of `fair` rules, and of detection.
     pub fair_bytes_max: u64,
-    pub owner_bytes_max: LiveSetting,
-    pub meta_bytes_max: LiveSetting,
-    /// Priority aging: waiting this long makes up for one step of priority. 0 keeps priorities strict.
-    pub promote_after_ms: u64,
     /// How long a disconnected client's queue position is reserved.
     pub queue_position_ttl_ms: u64,
     /// How often a key with waiters is polled while change notifications are unavailable; 0 for never.
@@ -142,10 +119,6 @@ pub struct LockSettings {
     pub is_upstream_embedded: bool,
     pub health_limits: health::HealthThresholds,
     pub health_webhook: Option<Webhook>,
-    /// Whether a `SET NX` that cannot be queued is forwarded as the plain command.
-    pub allows_plain_set_nx: bool,
-    pub deadlock_mode: DeadlockMode,
-    pub victim_policy: VictimPolicy,
     /// This node's ID, which is stored in every lock value, so a short one saves upstream memory. Control characters are removed.
     pub node_id: String,
     /// How the auxiliary keys of a lock, such as its queue, are named.
@@ -156,15 +129,8 @@ pub struct LockSettings {
 impl Default for LockSettings {
     fn default() -> Self {
         LockSettings {
-            default_ttl_ms: LiveSetting::from(30_000),
-            max_ttl_ms: LiveSetting::from(0),
-            max_wait_ms: LiveSetting::from(10 * 60 * 1000),
-            max_queue: 1000,
-            waiter_bytes_max: 64 << 20,
+            live: LiveSettings::default(),
             fair_bytes_max: 32 << 20,
-            owner_bytes_max: LiveSetting::from(1 << 10),
-            meta_bytes_max: LiveSetting::from(4 << 10),
-            promote_after_ms: 0,
             queue_position_ttl_ms: 5000,
             poll_interval_ms: 500,
             retry_base_ms: 50,
@@ -190,9 +156,6 @@ impl Default for LockSettings {
             history_bytes_max: 32 << 20,
             master_mode: MasterMode::One,
             is_upstream_embedded: false,
-            allows_plain_set_nx: true,
-            deadlock_mode: DeadlockMode::Detect,
-            victim_policy: VictimPolicy::default(),
             node_id: "lockgate".into(),
             key_layout: KeyLayout::default(),
             clock: WallClock::default(),
@@ -200,35 +163,9 @@ impl Default for LockSettings {
     }
 }
 
-/// A setting that can change while calls read it. Clones are independent.
-#[derive(Debug)]
-pub struct LiveSetting(AtomicU64);
-
-impl LiveSetting {
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    pub fn set(&self, value: u64) {
-        self.0.store(value, Ordering::Relaxed);
-    }
-}
-
-impl From<u64> for LiveSetting {
-    fn from(value: u64) -> Self {
-        LiveSetting(AtomicU64::new(value))
-    }
-}
-
-impl Clone for LiveSetting {
-    fn clone(&self) -> Self {
-        LiveSetting::from(self.get())
-    }
-}
-
 impl LockSettings {
     pub fn cap_wait_ms(&self, wait_ms: u64) -> u64 {
-        wait_ms.min(self.max_wait_ms.get())
+        wait_ms.min(self.live.max_wait_ms())
     }
 
     /// Whether every lease has a limit, because a restart guard has to outlast it.
@@ -246,7 +183,7 @@ impl LockSettings {
     /// The global limit on leases; `u64::MAX` if there is none.
     #[inline]
     fn global_limit_ms(&self) -> u64 {
-        match self.max_ttl_ms.get() {
+        match self.live.max_ttl_ms() {
             0 if self.needs_lease_limit() => GUARDED_MAX_TTL_MS,
             0 => u64::MAX,
             max_ms => max_ms,
@@ -291,7 +228,7 @@ impl LockSettings {
 
     /// The effective lease for `ttl_ms` under `rule`, or else under the global settings.
     pub fn lease_ms_for_rule(&self, rule: Option<&LockKeyRule>, ttl_ms: Option<u64>) -> u64 {
-        let default_ms = rule.and_then(|rule| rule.default_ttl_ms).unwrap_or_else(|| self.default_ttl_ms.get());
+        let default_ms = rule.and_then(|rule| rule.default_ttl_ms).unwrap_or_else(|| self.live.default_ttl_ms());
         let max_ms = rule.and_then(|rule| rule.max_ttl_ms).unwrap_or_else(|| self.global_limit_ms());
         let max_ms = rule.and_then(|rule| rule.max_hold_ms).map_or(max_ms, |hold_ms| hold_ms.min(max_ms));
         ttl_ms.unwrap_or(default_ms).clamp(1, max_ms.max(1))
@@ -326,8 +263,9 @@ impl LockSettings {
     }
 
     /// The TTL of an upstream queue, which exceeds the longest possible wait.
+    #[inline]
     pub fn queue_ttl_ms(&self) -> u64 {
-        self.max_wait_ms.get().saturating_add(QUEUE_TTL_MARGIN_MS)
+        self.live.highest_max_wait_ms().saturating_add(QUEUE_TTL_MARGIN_MS)
     }
 
     /// How long a restarted quorum master may not vote. This is the longest lease that the master may have forgotten.
@@ -376,20 +314,26 @@ impl LockSettings {
             token_form_of: Arc::new(token_form_of),
             slot_of: |name| Slot::for_key(name).index() as u16,
         };
-        let retention_ms = match self.global_limit_ms() {
-            u64::MAX => UNSEEN_RELEASE_RETENTION_MS,
-            max_ms => max_ms,
-        };
         match self.recovers() {
-            true => LeaseRegistry::new(self.failover.memory_bytes, retention_ms, rules),
+            true => LeaseRegistry::new(self.failover.memory_bytes, self.unseen_lease_ms(), rules),
             false => LeaseRegistry::default(),
         }
     }
 
+    /// The lease that is assumed for a hold that another node has granted.
+    pub fn unseen_lease_ms(&self) -> u64 {
+        match self.global_limit_ms() {
+            u64::MAX => UNSEEN_RELEASE_RETENTION_MS,
+            max_ms => max_ms,
+        }
+    }
+
+    /// The settings of a queue that is created now.
+    #[inline]
     pub fn queue_settings(&self) -> QueueSettings {
         QueueSettings {
-            promote_after_us: self.promote_after_ms.saturating_mul(1000),
-            max_waiters: usize::try_from(self.max_queue).unwrap_or(usize::MAX),
+            promote_after_us: self.live.promote_after_us(),
+            max_waiters: self.live.max_queue(),
             position_reservation_ms: self.queue_position_ttl_ms,
             poll_interval_ms: self.poll_interval_ms,
             retry_base_ms: self.retry_base_ms,
@@ -398,19 +342,4 @@ impl LockSettings {
             queue_key_ttl_ms: self.queue_ttl_ms(),
         }
     }
-}
-
-/// The subset of [`LockSettings`] that can change at run time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LockLimits {
-    pub default_ttl_ms: u64,
-    /// 0 if `max_ttl` is not set.
-    pub max_ttl_ms: u64,
-    pub max_wait_ms: u64,
-    pub max_queue: u64,
-    pub waiter_bytes_max: u64,
-    pub owner_bytes_max: u64,
-    pub meta_bytes_max: u64,
-    /// A change applies only to new queues, because the order of an existing queue depends on this value.
-    pub promote_after_ms: u64,
 }

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use lockgate_config as config;
 use lockgate_core::domain::{LockKey, PriorityLevel, SetNxExpiry};
 use parking_lot::{Mutex, RwLock};
 
+use super::duration_ms;
 use crate::error::LockError;
 
 /// One user's limits. `None` means unlimited.
@@ -29,11 +29,10 @@ pub struct UserQuota {
 
 impl UserQuota {
     fn from_config(limits: &config::UserLimitsConfig) -> UserQuota {
-        let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         UserQuota {
             priority_max: limits.max_priority,
-            ttl_max_ms: limits.max_ttl.map(ms),
-            hold_max_ms: limits.max_hold.map(ms),
+            ttl_max_ms: limits.max_ttl.map(duration_ms),
+            hold_max_ms: limits.max_hold.map(duration_ms),
             locks_max: (limits.max_locks > 0).then_some(limits.max_locks),
             waiting_calls_max: (limits.max_waiting > 0).then_some(limits.max_waiting as u64),
             connections_max: (limits.max_connections > 0).then_some(limits.max_connections as u64),
@@ -224,6 +223,8 @@ impl UserUsage {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn limits(change: impl FnOnce(&mut config::UserLimitsConfig)) -> UserLimits {

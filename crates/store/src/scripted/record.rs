@@ -138,7 +138,7 @@ impl ReplyRecorder<'_> {
 
     #[inline]
     pub fn end(&self, key: &LockKey, release: Release<'_>) -> Result<()> {
-        let released = [(release, self.leases.lease_max_ms)];
+        let released = [(release, self.leases.lease_max_ms())];
         self.leases.record(key, (KeyState::Absent, Origin::Write), released, self.receipt)
     }
 

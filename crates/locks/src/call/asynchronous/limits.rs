@@ -83,13 +83,11 @@ impl Drop for Reservation {
 
 #[cfg(test)]
 mod tests {
-    use lockgate_core::locks::QueueSettings;
-
     use super::*;
 
     #[test]
     fn a_full_connection_leaves_room_for_others_until_its_entries_are_dropped() {
-        let memory = Arc::new(AsyncMemory::new(Arc::new(WaitQueues::new(QueueSettings::default(), 64 << 20))));
+        let memory = Arc::new(AsyncMemory::new(Arc::new(WaitQueues::new(Arc::default()))));
         let usage = Usage::new(memory.clone());
         let mut entries: Vec<_> = (0..ENTRIES_PER_CONNECTION_MAX).map(|_| usage.reserve(10)).collect();
         assert!(matches!(usage.ensure_room(), Err(LockError::TooManyOutcomes(65_536))));

@@ -115,8 +115,6 @@ pub struct KeepaliveRegistry {
     hasher: FastHasher,
     count: AtomicUsize,
     used_bytes: AtomicU64,
-    /// The memory limit. Once it is reached, no further locks are accepted for renewal.
-    bytes_max: AtomicU64,
     next_request_id: AtomicU64,
     confirmation: Arc<MasterConfirmation>,
     /// `wait_replicas` ensures that this many replicas have every acknowledged lease.
@@ -124,23 +122,14 @@ pub struct KeepaliveRegistry {
 }
 
 impl KeepaliveRegistry {
-    pub fn new(bytes_max: u64) -> KeepaliveRegistry {
-        KeepaliveRegistry { bytes_max: AtomicU64::new(bytes_max), ..KeepaliveRegistry::default() }
+    pub fn new(confirmation: Arc<MasterConfirmation>, replicas: ReplicaRequirement) -> Self {
+        KeepaliveRegistry { confirmation, min_replicas_per_lease: replicas.required_acks(0), ..Self::default() }
     }
 
-    pub fn with_confirmation(self, confirmation: Arc<MasterConfirmation>, replicas: ReplicaRequirement) -> Self {
-        KeepaliveRegistry { confirmation, min_replicas_per_lease: replicas.required_acks(0), ..self }
-    }
-
-    /// Changes the memory limit. Existing entries stay.
-    pub fn set_bytes_max(&self, bytes_max: u64) {
-        self.bytes_max.store(bytes_max, Ordering::Relaxed);
-    }
-
-    /// Whether the lock may be renewed within the memory limit. A lock that is already renewed always may.
-    pub fn has_room(&self, key: &LockKey, owner: &[u8]) -> bool {
+    /// Whether the lock may be renewed within the memory limit `bytes_max`. A lock that is already renewed always may.
+    pub fn has_room(&self, key: &LockKey, owner: &[u8], bytes_max: u64) -> bool {
         let bytes = self.used_bytes.load(Ordering::Relaxed).saturating_add(renewed_lock_bytes(key, owner));
-        bytes <= self.bytes_max.load(Ordering::Relaxed) || self.is_renewed(key, owner)
+        bytes <= bytes_max || self.is_renewed(key, owner)
     }
 
     /// Registers a renewed lock, whose lease was requested at `sent_at`. `signal` wakes the timer of the connection that renews it.
@@ -343,17 +332,18 @@ mod tests {
     #[test]
     fn renewed_locks_are_bounded_by_bytes() {
         let key = |name: &str| LockKey::new(0, name.as_bytes());
-        let all = KeepaliveRegistry::new(2 * renewed_lock_bytes(&key("a"), b"ann"));
+        let all = KeepaliveRegistry::default();
+        let has_room = |name| all.has_room(&key(name), b"ann", 2 * renewed_lock_bytes(&key("a"), b"ann"));
         let signal = Arc::default();
         for name in ["a", "b"] {
-            assert!(all.has_room(&key(name), b"ann"));
+            assert!(has_room(name));
             all.register(&key(name), b"ann", &signal, MonotonicTime(1), 1000);
         }
-        assert!(!all.has_room(&key("c"), b"ann"));
-        assert!(all.has_room(&key("a"), b"ann"), "it is renewed already");
+        assert!(!has_room("c"));
+        assert!(has_room("a"), "it is renewed already");
         all.unregister(&key("b"), b"ann", &signal);
-        assert!(all.has_room(&key("c"), b"ann"));
-        assert!(!all.has_room(&key("long"), b"ann"));
+        assert!(has_room("c"));
+        assert!(!has_room("long"));
         all.unregister(&key("a"), b"ann", &signal);
         assert_eq!(all.used_bytes.load(Ordering::Relaxed), 0);
     }

@@ -86,6 +86,10 @@ impl WaitQueue {
         self.calls.has_active_call(caller)
     }
 
+    pub fn promote_after_us(&self) -> u64 {
+        self.settings.promote_after_us
+    }
+
     /// The rank of the queued call with this owner or `SET NX` value.
     pub fn rank_of(&self, owner: &[u8]) -> Option<WaiterRank> {
         self.calls[self.find_waiter(owner)?].rank(self.settings.promote_after_us)
