@@ -6,11 +6,12 @@ use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::client::{BlockingClient, ServerTarget, error_text};
 use futures_util::future::LocalBoxFuture;
+use redis::Value;
+
+use super::client::{BlockingClient, ServerTarget, ValueExt, error_text};
 use lockgate_core::domain::Db;
 use lockgate_resp::protocol::args::args;
-use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::{ErrorKind, companion};
 use lockgate_upstream::call::caller::CustomLink;
 use lockgate_upstream::call::{CallError, CallResult};
@@ -66,22 +67,18 @@ impl DirectConnection {
         self.query(&["CLIENT", "NO-TOUCH", "ON"]).map(drop)
     }
 
-    /// Pipelines the commands and returns their raw replies in order.
-    pub(super) fn pipeline(&self, commands: &[Vec<&[u8]>]) -> io::Result<Vec<Vec<u8>>> {
+    /// Pipelines the commands and returns their replies in order.
+    pub(super) fn pipeline(&self, commands: &[Vec<&[u8]>]) -> io::Result<Vec<Value>> {
         self.client.borrow_mut().pipeline(commands, Instant::now() + REPLY_TIMEOUT)
     }
 
-    /// Like [`Self::pipeline`], for commands that are already encoded.
+    /// Like [`Self::pipeline`], with commands and replies in RESP.
     pub(super) fn pipeline_raw(&self, requests: &[Vec<u8>]) -> io::Result<Vec<Vec<u8>>> {
-        self.pipeline(&requests.iter().map(|request| args(request).collect()).collect::<Vec<_>>())
+        let replies = self.pipeline(&requests.iter().map(|request| args(request).collect()).collect::<Vec<_>>())?;
+        Ok(replies.iter().map(|reply| self.client.borrow().to_resp(reply)).collect())
     }
 
-    /// Returns the raw confirmation or error.
-    pub(super) fn subscribe(&self, channel: &str) -> io::Result<Vec<u8>> {
-        self.query(&["SUBSCRIBE", channel])
-    }
-
-    pub(super) fn next_message(&self) -> io::Result<Vec<u8>> {
+    pub(super) fn next_message(&self) -> io::Result<Value> {
         self.client.borrow_mut().next_message(Instant::now() + REPLY_TIMEOUT)
     }
 
@@ -91,11 +88,16 @@ impl DirectConnection {
         if let (Capability::ScriptTime, Some(named)) = (capability, command.last_mut()) {
             *named = key;
         }
-        self.query(&command).map(|reply| capabilities.record_probe_reply(capability, &reply))
+        self.query_raw(&command).map(|reply| capabilities.record_probe_reply(capability, &reply))
     }
 
-    /// Sends one command and returns its raw reply.
-    pub(super) fn query<W: AsRef<[u8]>>(&self, args: &[W]) -> io::Result<Vec<u8>> {
+    /// Like [`Self::query`], for a reply that one of the node's parsers reads.
+    pub(super) fn query_raw<W: AsRef<[u8]>>(&self, args: &[W]) -> io::Result<Vec<u8>> {
+        self.query(args).map(|reply| self.client.borrow().to_resp(&reply))
+    }
+
+    /// Sends one command and returns its reply.
+    pub(super) fn query<W: AsRef<[u8]>>(&self, args: &[W]) -> io::Result<Value> {
         let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
         self.client.borrow_mut().call_until(&args, Instant::now() + REPLY_TIMEOUT)
     }
@@ -105,8 +107,7 @@ impl DirectConnection {
     pub(super) fn scan_keys(&self, cursor: &[u8], options: &[&str]) -> io::Result<Result<ScanPage, String>> {
         let options = options.iter().map(|option| option.as_bytes());
         let reply = self.query(&[b"SCAN", cursor].into_iter().chain(options).collect::<Vec<_>>())?;
-        let page = decode(&reply).unwrap_or(Value::Null);
-        let Some([next, Value::Array(keys)]) = page.as_array() else {
+        let Some([next, Value::Array(keys)]) = reply.as_array() else {
             return Ok(Err(error_text(&reply).unwrap_or_else(|| "unexpected reply to SCAN".to_owned())));
         };
         let keys = keys.iter().filter_map(Value::as_bytes).filter(|key| !companion::is_reserved_key(key));
@@ -132,7 +133,7 @@ impl DirectConnection {
         let replies = self.pipeline(&reads.collect::<Vec<Vec<&[u8]>>>())?;
         let (mut strings, mut denied_keys) = (Vec::new(), Vec::new());
         for (key, replies) in keys.iter().zip(replies.as_chunks::<2>().0) {
-            if let Some(error) = replies.iter().find_map(|reply| error_text(reply)) {
+            if let Some(error) = replies.iter().find_map(error_text) {
                 match ErrorKind::from_line(error.as_bytes()) {
                     ErrorKind::KeyDenied => denied_keys.push(key.clone()),
                     // The key has changed its type since the scan.
@@ -141,9 +142,12 @@ impl DirectConnection {
                 }
             }
             // Skips a key that was deleted since the scan.
-            if let (Ok(Value::Bulk(value)), Ok(Value::Integer(ttl @ -1..))) = (decode(&replies[0]), decode(&replies[1]))
-            {
-                strings.push(ScannedStringKey { key: key.clone(), value: value.to_vec(), ttl_ms: ttl.try_into().ok() });
+            if let [Value::BulkString(value), Value::Int(ttl @ -1..)] = replies {
+                strings.push(ScannedStringKey {
+                    key: key.clone(),
+                    value: value.clone(),
+                    ttl_ms: u64::try_from(*ttl).ok(),
+                });
             }
         }
         Ok(Ok(StringPage { strings, denied_keys, next }))
@@ -154,7 +158,7 @@ impl DirectConnection {
 impl CustomLink for DirectConnection {
     fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
         Box::pin(ready(
-            self.query(&args(&request).collect::<Vec<_>>()).map_err(|error| CallError::Lost(error.to_string())),
+            self.query_raw(&args(&request).collect::<Vec<_>>()).map_err(|error| CallError::Lost(error.to_string())),
         ))
     }
 }

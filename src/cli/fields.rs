@@ -1,33 +1,34 @@
 //! Reads the fields of the maps that `LOCK.*` commands return. A field that an older node lacks reads as unknown.
 
-use super::client::lossy_text;
+use redis::Value;
+
+use super::client::ValueExt;
 use lockgate_core::text::escape;
-use lockgate_resp::protocol::frame::Value;
 use lockgate_telemetry::events::bytes_to_json;
 
-pub(super) fn map_bytes(map: &Value<'_>, name: &str) -> Option<Vec<u8>> {
+pub(super) fn map_bytes(map: &Value, name: &str) -> Option<Vec<u8>> {
     map.get(name)?.as_bytes().map(<[u8]>::to_vec)
 }
 
 /// The field as text that is safe for a terminal; empty if it is unknown.
-pub(super) fn map_text(map: &Value<'_>, name: &str) -> String {
+pub(super) fn map_text(map: &Value, name: &str) -> String {
     match map.get(name) {
-        Some(Value::Double(digits)) => lossy_text(digits),
-        Some(Value::Integer(number)) => number.to_string(),
+        Some(Value::Double(number)) => number.to_string(),
+        Some(Value::Int(number)) => number.to_string(),
         Some(value) => value.as_bytes().map(escape).unwrap_or_default(),
         None => String::new(),
     }
 }
 
-pub(super) fn map_u64(map: &Value<'_>, name: &str) -> Option<u64> {
+pub(super) fn map_u64(map: &Value, name: &str) -> Option<u64> {
     match map.get(name)? {
-        Value::Integer(number) => u64::try_from(*number).ok(),
-        value => value.as_str()?.parse().ok(),
+        Value::Int(number) => u64::try_from(*number).ok(),
+        value => str::from_utf8(value.as_bytes()?).ok()?.parse().ok(),
     }
 }
 
 /// The owner in a `LOCK.INFO` map, or a summary of the holders of a shared or counted lock. `None` if the lock is free.
-pub(super) fn describe_holders(info: &Value<'_>) -> Option<Vec<u8>> {
+pub(super) fn describe_holders(info: &Value) -> Option<Vec<u8>> {
     let share = match (map_u64(info, "permits"), map_u64(info, "limit")) {
         (Some(used), Some(limit)) => format!("{used} of {limit} permits: "),
         _ if map_text(info, "mode") == "shared" => format!("{} shared: ", map_u64(info, "holders")?),
@@ -37,19 +38,20 @@ pub(super) fn describe_holders(info: &Value<'_>) -> Option<Vec<u8>> {
     Some([share.into_bytes(), owners.join(&b", "[..])].concat())
 }
 
-pub(super) fn map_items<'a, 'b>(map: &'a Value<'b>, name: &str) -> &'a [Value<'b>] {
+pub(super) fn map_items<'a>(map: &'a Value, name: &str) -> &'a [Value] {
     map.get(name).and_then(Value::as_array).unwrap_or_default()
 }
 
 /// Converts a RESP3 reply as the HTTP API does.
-pub(super) fn reply_to_json(value: &Value<'_>) -> serde_json::Value {
+pub(super) fn reply_to_json(value: &Value) -> serde_json::Value {
     match value {
-        Value::Integer(number) => (*number).into(),
-        Value::Double(digits) => lossy_text(digits).parse::<f64>().ok().into(),
+        Value::Int(number) => (*number).into(),
+        Value::Double(number) => (*number).into(),
         Value::Array(items) => items.iter().map(reply_to_json).collect(),
-        Value::Map(pairs) => {
-            pairs.iter().filter_map(|(name, value)| Some((name.as_str()?, reply_to_json(value)))).collect()
-        }
+        Value::Map(pairs) => pairs
+            .iter()
+            .filter_map(|(name, value)| Some((str::from_utf8(name.as_bytes()?).ok()?, reply_to_json(value))))
+            .collect(),
         _ => value.as_bytes().map(bytes_to_json).into(),
     }
 }
@@ -63,13 +65,13 @@ pub(super) struct ClientIdentity {
 }
 
 impl ClientIdentity {
-    pub(super) fn from_map(map: &Value<'_>) -> Self {
+    pub(super) fn from_map(map: &Value) -> Self {
         let [address, name, user] = ["client", "client_name", "user"].map(|field| map_bytes(map, field));
         ClientIdentity { address, name, user }
     }
 
     /// The client of the other holder in an `overlap` event.
-    pub(super) fn of_other_holder(event: &Value<'_>) -> Self {
+    pub(super) fn of_other_holder(event: &Value) -> Self {
         ClientIdentity {
             address: map_bytes(event, "other_client"),
             name: map_bytes(event, "other_client_name"),

@@ -1,10 +1,10 @@
 //! A `LOCK.FREEZES` reply, as `status` and `top` show it. No I/O.
 
+use redis::Value;
 use serde_json::json;
 
 use super::fields::{map_bytes, map_items, map_u64};
 use super::table::{escape_truncated, format_duration_ms, format_utc};
-use lockgate_resp::protocol::frame::Value;
 use lockgate_telemetry::events::bytes_to_json;
 
 pub(super) struct FreezeRow {
@@ -28,7 +28,7 @@ pub(super) struct FrozenQueue {
 }
 
 impl FreezeRow {
-    pub(super) fn parse(freeze: &Value<'_>) -> FreezeRow {
+    pub(super) fn parse(freeze: &Value) -> FreezeRow {
         let [pattern, reason, user] =
             ["match", "reason", "user"].map(|name| map_bytes(freeze, name).unwrap_or_default());
         let queues = map_items(freeze, "queues").iter().filter_map(|queue| {

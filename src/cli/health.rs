@@ -1,9 +1,10 @@
 //! A `LOCK.HEALTH` reply, as `status` and `top` show it. No I/O.
 
+use redis::Value;
+
 use super::fields::{map_items, map_text, map_u64};
 use super::table::{format_duration_ms, format_utc};
 use lockgate_health::END_GUARD_COMMAND;
-use lockgate_resp::protocol::frame::decode;
 
 #[derive(Default)]
 pub(super) struct NodeHealth {
@@ -26,19 +27,18 @@ pub(super) struct UpstreamState {
 
 impl NodeHealth {
     /// Returns `None` for an error reply, as a user without the permission gets.
-    pub(super) fn parse(reply: &[u8]) -> Option<NodeHealth> {
-        let health = decode(reply).ok()?;
-        let upstreams = map_items(&health, "upstreams").iter().map(|upstream| UpstreamState {
+    pub(super) fn parse(health: &Value) -> Option<NodeHealth> {
+        let upstreams = map_items(health, "upstreams").iter().map(|upstream| UpstreamState {
             address: map_text(upstream, "upstream"),
             status: map_text(upstream, "status"),
             server: map_text(upstream, "server"),
             unreachable_ms: map_u64(upstream, "unreachable_ms"),
         });
         Some(NodeHealth {
-            status: map_text(&health, "status"),
-            score: map_u64(&health, "health_score")?,
-            reasons: map_items(&health, "reasons").iter().map(|reason| map_text(reason, "says")).collect(),
-            guard: map_items(&health, "reasons")
+            status: map_text(health, "status"),
+            score: map_u64(health, "health_score")?,
+            reasons: map_items(health, "reasons").iter().map(|reason| map_text(reason, "says")).collect(),
+            guard: map_items(health, "reasons")
                 .iter()
                 .map(|reason| map_text(reason, "says"))
                 .find(|says| says.contains(END_GUARD_COMMAND)),

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::{Duration, Instant};
 
-use super::client::{BlockingClient, error_text, unexpected_reply};
+use redis::Value;
+
+use super::client::{BlockingClient, ValueExt, error_text, unexpected_reply};
 use lockgate_core::text::escape;
-use lockgate_resp::protocol::frame::{Value, decode};
 
 /// The cursor with which a scan starts and ends.
 pub(super) const FIRST_CURSOR: &[u8] = b"0";
@@ -17,7 +18,7 @@ pub(super) fn read_lock_page(
     client: &mut BlockingClient,
     cursor: &[u8],
     options: &[&[u8]],
-    visit: impl FnMut(&Value<'_>),
+    visit: impl FnMut(&Value),
 ) -> io::Result<Result<Option<Vec<u8>>, String>> {
     read_lock_page_with_gaps(client, cursor, options, visit, &mut BTreeSet::new())
 }
@@ -27,20 +28,19 @@ pub(super) fn read_lock_page_with_gaps(
     client: &mut BlockingClient,
     cursor: &[u8],
     options: &[&[u8]],
-    visit: impl FnMut(&Value<'_>),
+    visit: impl FnMut(&Value),
     gaps: &mut BTreeSet<String>,
 ) -> io::Result<Result<Option<Vec<u8>>, String>> {
     let reply = client.call(&[&[b"LOCK.LIST", cursor, b"COUNT", b"1000"], options].concat())?;
     if let Some(error) = error_text(&reply) {
         return Ok(Err(error));
     }
-    let page = decode(&reply).map_err(io::Error::other)?;
-    let Some([Value::Bulk(next) | Value::Simple(next), Value::Array(locks), rest @ ..]) = page.as_array() else {
+    let Some([Value::BulkString(next), Value::Array(locks), rest @ ..]) = reply.as_array() else {
         return Err(unexpected_reply(&reply));
     };
     locks.iter().for_each(visit);
     gaps.extend(rest.iter().filter_map(Value::as_array).flatten().filter_map(Value::as_bytes).map(escape));
-    Ok(Ok((*next != FIRST_CURSOR).then(|| next.to_vec())))
+    Ok(Ok((*next != FIRST_CURSOR).then(|| next.clone())))
 }
 
 /// Scans for locks in a keyspace that may be mostly data. The first page has the locks that the nodes know if locks are rare, so the rest of

@@ -7,12 +7,12 @@ use anyhow::anyhow;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use redis::Value;
 
 use super::client::outage::{UPSTREAM_DOWN_MESSAGE, is_outage_reply, is_timeout_or_disconnect};
-use super::client::{ServerTarget, lossy_text};
+use super::client::{ServerTarget, ValueExt, error_text, lossy_text, reply_text};
 use lockgate_config::Config;
 use lockgate_config::url::{Address, ClusterSeeds, Endpoint, Upstream};
-use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_tls::ClientTls;
 use lockgate_upstream::connect::Connector;
 use lockgate_upstream::connect::incompatibility::{
@@ -102,7 +102,7 @@ fn query_health_problem(server: &ServerTarget) -> Option<String> {
     let deadline = Instant::now() + HEALTH_QUERY_TIMEOUT;
     let reply =
         server.connect_without_handshake(HEALTH_QUERY_TIMEOUT).ok()?.call_until(&[b"LOCK.HEALTH"], deadline).ok()?;
-    parse_health_problem(&reply).filter(|_| !reply.starts_with(b"-"))
+    parse_health_problem(&reply).filter(|_| error_text(&reply).is_none())
 }
 
 /// The time until `deadline`. Never zero, which sockets reject as a timeout.
@@ -110,15 +110,10 @@ fn time_left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1))
 }
 
-fn reply_text(reply: &[u8]) -> String {
-    String::from_utf8_lossy(reply).trim_end().to_owned()
-}
-
 /// The problem that a `LOCK.HEALTH` reply reports, or `None` if the status is ok.
-pub(super) fn parse_health_problem(reply: &[u8]) -> Option<String> {
-    let text = |value: &Value<'_>| value.as_bytes().map(lossy_text);
-    let Ok(health) = decode(reply) else { return Some("invalid reply to LOCK.HEALTH".to_owned()) };
-    let Some(status) = health.get("status").and_then(text) else { return Some(reply_text(reply)) };
+pub(super) fn parse_health_problem(health: &Value) -> Option<String> {
+    let text = |value: &Value| value.as_bytes().map(lossy_text);
+    let Some(status) = health.get("status").and_then(text) else { return Some(reply_text(health)) };
     if status == "ok" {
         return None;
     }

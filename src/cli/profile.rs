@@ -1,10 +1,12 @@
 //! A `LOCK.PROFILE` reply as a table, for `locks profile` and `top`.
 
+use redis::Value;
+
 use super::args::ProfileOrder;
+use super::client::ValueExt;
 use super::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64};
 use super::table::{escape_truncated, format_duration_ms};
 use lockgate_core::text::escape;
-use lockgate_resp::protocol::frame::Value;
 
 const MAX_NAME_CHARS: usize = 60;
 
@@ -58,7 +60,7 @@ pub(super) struct ProfileRow {
 }
 
 impl ProfileRow {
-    pub(super) fn parse(family: &Value<'_>) -> Self {
+    pub(super) fn parse(family: &Value) -> Self {
         let pattern = escape_truncated(&map_bytes(family, "pattern").unwrap_or_default(), MAX_NAME_CHARS);
         let count = |name| map_text(family, name);
         let time = |name| {
@@ -93,7 +95,7 @@ impl ProfileRow {
     }
 }
 
-fn describe_overlap(overlap: &Value<'_>) -> String {
+fn describe_overlap(overlap: &Value) -> String {
     // The key is not shortened, so that it can be passed to `locks history`.
     let text = |field, chars_max| escape_truncated(&map_bytes(overlap, field).unwrap_or_default(), chars_max);
     let holder = |field, client: ClientIdentity| match &client.describe()[..] {
@@ -110,7 +112,7 @@ fn describe_overlap(overlap: &Value<'_>) -> String {
 }
 
 /// The worst of what has happened to the leases of `family`.
-fn lease_warning(family: &Value<'_>) -> Option<String> {
+fn lease_warning(family: &Value) -> Option<String> {
     let problems = [
         ("overlaps", "went on beside the next holder"),
         ("overruns", "outlasted the lease"),

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use redis::Value;
 use serde_json::json;
 
-use super::client::{BlockingClient, error_text, unexpected_reply};
+use super::client::{BlockingClient, ValueExt, error_text, unexpected_reply};
 use super::fields::describe_holders;
 use super::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64};
 use super::freeze::FreezeRow;
@@ -13,7 +14,6 @@ use super::health::NodeHealth;
 use super::lock_list::{FIRST_CURSOR, LockScan, read_lock_page_with_gaps};
 use super::table::{format_duration_ms, now_ms};
 use lockgate_core::text::escape;
-use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::events::bytes_to_json;
 
 pub(super) const MAX_LISTED_LOCKS: usize = 1000;
@@ -230,7 +230,7 @@ pub(super) fn fetch_snapshot(
         return Ok(snapshot);
     }
     fetch_locks(client, &mut snapshot, now_ms, scan)?;
-    if let Ok(Value::Array(deadlocks)) = decode(&client.call(&[b"LOCK.DEADLOCKS"])?) {
+    if let Value::Array(deadlocks) = client.call(&[b"LOCK.DEADLOCKS"])? {
         snapshot.deadlock_count = Some(deadlocks.iter().filter_map(|found| map_u64(found, "when")).count() as u64);
         snapshot.silent_nodes.extend(deadlocks.iter().flat_map(missing_nodes));
     }
@@ -255,11 +255,11 @@ pub(super) fn fetch_snapshot(
 pub(super) fn fetch_list<T>(
     client: &mut BlockingClient,
     args: &[&[u8]],
-    parse: impl Fn(&Value<'_>) -> T,
+    parse: impl Fn(&Value) -> T,
 ) -> io::Result<(Vec<T>, Option<String>)> {
     let reply = client.call(args)?;
-    Ok(match decode(&reply) {
-        Ok(Value::Array(items)) => (items.iter().map(parse).collect(), None),
+    Ok(match &reply {
+        Value::Array(items) => (items.iter().map(parse).collect(), None),
         _ => (Vec::new(), Some(escape(unexpected_reply(&reply).to_string()))),
     })
 }
@@ -283,10 +283,12 @@ fn add_free_frozen_keys(Snapshot { locks, freezes, .. }: &mut Snapshot) {
 }
 
 fn fetch_node_state(client: &mut BlockingClient) -> io::Result<Snapshot> {
-    let reply = client.call(&[b"LOCK.STATS"])?;
-    let Ok(stats @ (Value::Map(_) | Value::Array(_))) = decode(&reply) else { return Err(unexpected_reply(&reply)) };
+    let stats = client.call(&[b"LOCK.STATS"])?;
+    if !matches!(stats, Value::Map(_) | Value::Array(_)) {
+        return Err(unexpected_reply(&stats));
+    }
     let count = |name| map_u64(&stats, name).unwrap_or(0);
-    let hand_over = stats.get("hand_over_ms").unwrap_or(&Value::Null);
+    let hand_over = stats.get("hand_over_ms").unwrap_or(&Value::Nil);
     let health = client.call(&[b"LOCK.HEALTH"])?;
     let now_ms = map_u64(&stats, "now").unwrap_or_else(now_ms);
     let parse_lost = |node| (map_text(node, "id"), now_ms.saturating_sub(map_u64(node, "lost_at").unwrap_or(now_ms)));
@@ -321,7 +323,7 @@ fn fetch_locks(
     let Snapshot { locks, lock_list_gaps, silent_nodes, .. } = snapshot;
     let options: &[&[u8]] = if scan.is_some() { &[] } else { &[b"NOSCAN"] };
     let mut read_page = |cursor: &[u8], locks: &mut Vec<LockRow>| {
-        let visit = |lock: &Value<'_>| {
+        let visit = |lock: &Value| {
             silent_nodes.extend(missing_nodes(lock));
             locks.extend(parse_lock_row(lock, now_ms));
         };
@@ -353,13 +355,13 @@ fn add_contended_locks(client: &mut BlockingClient, snapshot: &mut Snapshot, now
     }
     for key in missing.into_iter().take(MAX_EXTRA_CONTENDED_LOCKS) {
         let reply = client.call(&[b"LOCK.INFO", key])?;
-        let info = decode(&reply).ok().filter(|info| map_u64(info, "held") == Some(1));
+        let info = Some(reply).filter(|info| map_u64(info, "held") == Some(1));
         snapshot.locks.extend(info.and_then(|info| parse_lock_row(&info, now_ms)));
     }
     Ok(())
 }
 
-fn parse_lock_row(value: &Value<'_>, now_ms: u64) -> Option<LockRow> {
+fn parse_lock_row(value: &Value, now_ms: u64) -> Option<LockRow> {
     Some(LockRow {
         key: map_bytes(value, "key")?,
         is_free: map_u64(value, "held") == Some(0),
@@ -378,7 +380,7 @@ fn parse_lock_row(value: &Value<'_>, now_ms: u64) -> Option<LockRow> {
     })
 }
 
-fn parse_waiter_row(value: &Value<'_>) -> Option<WaiterRow> {
+fn parse_waiter_row(value: &Value) -> Option<WaiterRow> {
     Some(WaiterRow {
         owner: map_bytes(value, "owner")?,
         priority: map_text(value, "priority"),
@@ -389,7 +391,7 @@ fn parse_waiter_row(value: &Value<'_>) -> Option<WaiterRow> {
     })
 }
 
-fn parse_node_row(value: &Value<'_>, now_ms: u64) -> NodeRow {
+fn parse_node_row(value: &Value, now_ms: u64) -> NodeRow {
     let [id, address, version] = ["id", "address", "version"].map(|name| map_text(value, name));
     NodeRow {
         id,
@@ -401,12 +403,12 @@ fn parse_node_row(value: &Value<'_>, now_ms: u64) -> NodeRow {
     }
 }
 
-fn missing_nodes(value: &Value<'_>) -> Vec<String> {
+fn missing_nodes(value: &Value) -> Vec<String> {
     map_items(value, "missing_nodes").iter().filter_map(Value::as_bytes).map(escape).collect()
 }
 
 /// `None` for an entry that only names missing nodes.
-fn parse_wait_edge(value: &Value<'_>) -> Option<WaitEdge> {
+fn parse_wait_edge(value: &Value) -> Option<WaitEdge> {
     let [waiter, lock_key, holder] =
         ["waiter", "resource", "holder"].map(|name| map_bytes(value, name).unwrap_or_default());
     Some(WaitEdge { waiter, lock_key, holder, waited_ms: map_u64(value, "waited")? })

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::client::{ServerTarget, lossy_text};
+use super::client::{ServerTarget, ValueExt, error_text, lossy_text};
 use super::direct::{DirectConnection, REPLY_TIMEOUT};
 use anyhow::{Context, anyhow, bail};
 use lockgate_config::Config;
 use lockgate_config::url::{Address, ClusterSeeds, Endpoint, QuorumMembers, Upstream};
 use lockgate_core::domain::{Db, WallClock};
-use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::{KeyLayout, Store, companion};
 use lockgate_telemetry::log::print_error;
 use lockgate_tls::ClientTls;
@@ -103,13 +102,12 @@ pub(super) fn fetch_slot_map(seeds: &ClusterSeeds, tls: &UpstreamTls, timeout: D
         let server = cluster_node_target(seeds, address, tls);
         let result = DirectConnection::connect(&server, timeout).and_then(|connection| {
             let endpoints =
-                EndpointType::from_slots_reply(&connection.query(&["CLUSTER", "SLOTS"])?, seeds.template.is_tls);
+                EndpointType::from_slots_reply(&connection.query_raw(&["CLUSTER", "SLOTS"])?, seeds.template.is_tls);
             Ok((connection.query(&["CLUSTER", "NODES"])?, endpoints))
         });
-        let view = result.map_err(|error| error.to_string()).and_then(|(reply, endpoints)| match decode(&reply) {
-            Ok(Value::Error(line)) => Err(lossy_text(line)),
-            Ok(value) => Ok(ClusterView::parse(value.as_str().unwrap_or_default(), address, endpoints)),
-            Err(error) => Err(error.to_string()),
+        let view = result.map_err(|error| error.to_string()).and_then(|(reply, endpoints)| match error_text(&reply) {
+            Some(line) => Err(line),
+            None => Ok(ClusterView::parse(&lossy_text(reply.as_bytes().unwrap_or_default()), address, endpoints)),
         });
         match view {
             Ok(view) if view.has_slots() => views.push((address.clone(), view)),

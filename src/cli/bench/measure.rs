@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use redis::Value;
 
 use crate::cli::client::{BlockingClient, ServerTarget, unexpected_reply};
-use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Timeout for connecting and for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -186,16 +186,16 @@ impl BenchWorker<'_> {
         let name: &[&str] =
             if self.phase == BenchPhase::Polling { &["EVAL", RELEASE_SCRIPT, "1"] } else { &["LOCK.RELEASE"] };
         let reply = self.send_lock_command(name, &[])?;
-        let why = match decode(&reply) {
-            Ok(Value::Integer(1..)) => return Ok(()),
-            Ok(Value::Integer(_)) => "the lock had expired or was removed".to_owned(),
+        let why = match reply {
+            Value::Int(1..) => return Ok(()),
+            Value::Int(_) => "the lock had expired or was removed".to_owned(),
             _ => unexpected_reply(&reply).to_string(),
         };
         Err(io::Error::other(format!("{} could not release '{}': {why}", name[0], self.key)))
     }
 
-    /// Sends the command `<name…> <key> <owner> <options…>` and returns its raw reply.
-    fn send_lock_command(&mut self, name: &[&str], options: &[&str]) -> io::Result<Vec<u8>> {
+    /// Sends the command `<name…> <key> <owner> <options…>` and returns its reply.
+    fn send_lock_command(&mut self, name: &[&str], options: &[&str]) -> io::Result<Value> {
         self.result.commands_sent += 1;
         let args = [name, &[self.key.as_str(), self.owner.as_str()], options].concat();
         self.client.call(&args.into_iter().map(str::as_bytes).collect::<Vec<_>>())
@@ -203,9 +203,9 @@ impl BenchWorker<'_> {
 
     fn acquire(&mut self, wait_ms: &str) -> io::Result<bool> {
         let reply = self.send_lock_command(&["LOCK.ACQUIRE"], &["TTL", BENCH_LEASE_MS, "WAIT", wait_ms])?;
-        match decode(&reply) {
-            Ok(Value::Integer(_)) => Ok(true),
-            Ok(Value::Null) => Ok(false),
+        match reply {
+            Value::Int(_) => Ok(true),
+            Value::Nil => Ok(false),
             _ => Err(unexpected_reply(&reply)),
         }
     }
@@ -214,9 +214,9 @@ impl BenchWorker<'_> {
     fn poll_set_nx(&mut self) -> io::Result<bool> {
         while !self.progress.should_stop.load(Ordering::Relaxed) {
             let reply = self.send_lock_command(&["SET"], &["NX", "PX", BENCH_LEASE_MS])?;
-            match decode(&reply) {
-                Ok(Value::Simple(_)) => return Ok(true),
-                Ok(Value::Error(_)) => return Err(unexpected_reply(&reply)),
+            match reply {
+                Value::Okay => return Ok(true),
+                Value::ServerError(_) => return Err(unexpected_reply(&reply)),
                 // Jitter keeps the clients from retrying in lockstep.
                 _ => std::thread::sleep(SET_NX_RETRY_INTERVAL.mul_f64(0.5 + fastrand::f64())),
             }

@@ -3,13 +3,14 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use redis::Value;
+
 use super::findings::{Product, ServerFacts};
 use super::keys::scan_keys;
-use crate::cli::client::{error_text, lossy_text};
+use crate::cli::client::{ValueExt, error_text, lossy_text};
 use crate::cli::direct::DirectConnection;
 use lockgate_config::RuleConfig;
 use lockgate_core::domain::WallClock;
-use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::ReplicationInfo;
 use lockgate_upstream::connect::incompatibility::{info_shows_cluster, script_probe_command};
 
@@ -23,12 +24,12 @@ pub(super) fn gather_server_facts(connection: &DirectConnection, rules: &[RuleCo
     // The default sections have all that is needed, and not every server knows `everything`.
     let reply = connection.query(&["INFO"])?;
     facts.info_error = error_text(&reply);
-    if let Ok(Value::Bulk(info)) = decode(&reply) {
+    if let Some(info) = reply.as_bytes() {
         parse_info_reply(&mut facts, info);
     }
     read_redis_config(&mut facts, connection)?;
     let sent_us = WallClock::default().unix_us();
-    if let Ok(Value::Array(parts)) = decode(&connection.query(&["TIME"])?)
+    if let Value::Array(parts) = connection.query(&["TIME"])?
         && let [Some(secs), Some(micros)] =
             [0, 1].map(|at| parse_number::<u64>(parts.get(at).and_then(Value::as_bytes)))
     {
@@ -84,9 +85,9 @@ fn read_redis_config(facts: &mut ServerFacts, connection: &DirectConnection) -> 
     let names = ["appendfsync", "save", "min-replicas-to-write", "timeout"];
     let replies = connection.pipeline(&names.map(|name| vec![&b"CONFIG"[..], b"GET", name.as_bytes()]))?;
     facts.is_config_get_refused = replies.iter().any(|reply| error_text(reply).is_some());
-    let [fsync, save, min_replicas, timeout] = std::array::from_fn(|at| match decode(&replies[at]) {
-        Ok(Value::Map(pairs)) => pairs.first()?.1.as_bytes(),
-        Ok(Value::Array(pair)) => pair.get(1)?.as_bytes(),
+    let [fsync, save, min_replicas, timeout] = std::array::from_fn(|at| match &replies[at] {
+        Value::Map(pairs) => pairs.first()?.1.as_bytes(),
+        Value::Array(pair) => pair.get(1)?.as_bytes(),
         _ => None,
     });
     facts.appendfsync = fsync.map(lossy_text);

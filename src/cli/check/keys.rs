@@ -3,15 +3,17 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use redis::Value;
+
 use super::findings::ServerFacts;
 use super::rules::try_only_library;
+use crate::cli::client::ValueExt;
 use crate::cli::direct::{DirectConnection, ScannedStringKey, StringPage};
 use crate::cli::rules::is_lock_by_name;
 use crate::cli::table::escape_truncated;
 use crate::cli::traffic::{SYMFONY_WRITE_MEMBER, is_redisson_holder};
 use lockgate_config::RuleConfig;
 use lockgate_core::value::LockValue;
-use lockgate_resp::protocol::frame::{Value, decode};
 
 const STRING_SCAN_TIME_LIMIT: Duration = Duration::from_millis(1200);
 /// For hashes, and again for sorted sets.
@@ -27,12 +29,12 @@ pub(super) fn scan_keys(
     connection.keep_idle_times()?;
     scan_strings(facts, connection, rules)?;
     // A read/write lock has the field `mode` beside its holders, so two fields include a holder.
-    let has_redisson_holder = |_: &[u8], fields: &Value<'_>| {
+    let has_redisson_holder = |_: &[u8], fields: &Value| {
         fields.as_array().unwrap_or_default().iter().filter_map(Value::as_bytes).any(is_redisson_holder)
     };
     facts.collection_locks = scan_collections(connection, "hash", [b"HRANDFIELD", b"2"], has_redisson_holder)?;
     let is_symfony_lock_or_semaphore =
-        |key: &[u8], score: &Value<'_>| matches!(score, Value::Double(_)) || key.starts_with(b"semaphore:");
+        |key: &[u8], score: &Value| matches!(score, Value::Double(_)) || key.starts_with(b"semaphore:");
     let probe = [b"ZSCORE", SYMFONY_WRITE_MEMBER];
     facts.collection_locks.extend(scan_collections(connection, "zset", probe, is_symfony_lock_or_semaphore)?);
     Ok(())
@@ -69,14 +71,14 @@ fn scan_collections(
     connection: &DirectConnection,
     key_type: &str,
     [command, argument]: [&[u8]; 2],
-    is_lock: impl Fn(&[u8], &Value<'_>) -> bool,
+    is_lock: impl Fn(&[u8], &Value) -> bool,
 ) -> io::Result<Vec<Vec<u8>>> {
     let (started_at, mut cursor, mut locks) = (Instant::now(), b"0".to_vec(), Vec::new());
     while let Ok((keys, next)) = connection.scan_keys(&cursor, &["COUNT", "500", "TYPE", key_type])? {
         let probes: Vec<_> = keys.iter().flat_map(|key| [vec![command, key, argument], vec![b"PTTL", key]]).collect();
         for (key, replies) in keys.iter().zip(connection.pipeline(&probes)?.as_chunks::<2>().0) {
-            if let (Ok(reply), Ok(Value::Integer(0..))) = (decode(&replies[0]), decode(&replies[1]))
-                && is_lock(key, &reply)
+            if let [reply, Value::Int(0..)] = replies
+                && is_lock(key, reply)
             {
                 locks.push(key.clone());
             }

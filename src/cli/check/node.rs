@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use lockgate_config::url::Upstream;
 use lockgate_config::{Config, ConfigSources, LiveConfig};
-use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::log::print_error;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use redis::Value;
 
 use crate::cli::args::ConnectArgs;
-use crate::cli::client::{ServerTarget, error_text, lossy_text};
+use crate::cli::client::{ServerTarget, ValueExt, error_text, lossy_text};
 use crate::cli::connect::{connect_urls, resolve_nodes, select_node};
 use crate::cli::locks::lacks_embedded_server;
 use crate::cli::output::{CliResult, fail, load_node_config};
@@ -50,7 +50,6 @@ fn read_config(node: &ServerTarget, sources: &ConfigSources) -> anyhow::Result<C
     if let Some(error) = error_text(&reply) {
         bail!(error);
     }
-    let reply = decode(&reply).map_err(|error| anyhow::anyhow!("{error}"))?;
     let setting = |name: &str| reply.get(name).and_then(Value::as_bytes).map(lossy_text);
     let (mut sources, defaults) = (sources.clone(), LiveConfig::default().formatted_settings());
     let is_copied = |name: &str| COPIED_SETTINGS.iter().any(|start| name.starts_with(start));

@@ -4,9 +4,8 @@ use std::io;
 use std::time::Duration;
 
 use super::findings::{CheckFinding, Severity, finding};
-use crate::cli::client::{ServerTarget, error_text, lossy_text};
+use crate::cli::client::{ServerTarget, ValueExt, error_text, lossy_text};
 use crate::cli::direct::DirectConnection;
-use lockgate_resp::protocol::frame::decode;
 use lockgate_store::companion;
 use lockgate_store::reply::parse_time_us;
 use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_command};
@@ -46,20 +45,20 @@ pub(super) fn read_quorum_master_state(
     let connection = DirectConnection::connect(server, connect_timeout)?;
     let query_text = |args: &[&[u8]]| -> io::Result<String> {
         let reply = connection.query(args)?;
-        Ok(decode(&reply).ok().and_then(|value| value.as_bytes()).map(lossy_text).unwrap_or_default())
+        Ok(reply.as_bytes().map(lossy_text).unwrap_or_default())
     };
     let info = query_text(&[b"INFO", b"server"])?;
     let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap_or_default().to_owned();
     let record = query_text(&[b"GET", companion::RESTART_RECORD_KEY])?.split_whitespace().map(str::to_owned).collect();
     let time = connection.query(&["TIME"])?;
-    let time_us = decode(&time).ok().and_then(|time| {
-        let [secs, micros] = time.as_array()? else { return None };
+    let time_us = time.as_array().and_then(|time| {
+        let [secs, micros] = time else { return None };
         parse_time_us(secs.as_bytes()?, micros.as_bytes()?).ok()
     });
     // `SET XX` on a missing key writes nothing, but still shows whether the server accepts writes.
     let write_error = match error_text(&connection.query(&["SET", "lockgate:probe", "", "XX"])?) {
         Some(line) => Some(format!("refuses writes ({line})")),
-        None => Incompatibility::from_script_probe(&connection.query(&script_probe_command())?)
+        None => Incompatibility::from_script_probe(&connection.query_raw(&script_probe_command())?)
             .map(|_| "refuses scripts".to_owned()),
     };
     Ok(QuorumMasterState {

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use redis::Value;
+
 use super::findings::{CheckFinding, Severity, finding};
-use crate::cli::client::{ServerTarget, lossy_text};
+use crate::cli::client::{ServerTarget, error_text};
 use lockgate_config::url::Sentinels;
-use lockgate_resp::protocol::frame::{Value, decode};
 
 /// The variants with a text have the error.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,10 +57,9 @@ impl SentinelAnswer {
 
 pub(super) fn query_sentinel(server: &ServerTarget, name: &str, timeout: Duration) -> SentinelAnswer {
     let reply = server.connect(timeout).and_then(|mut client| client.call(&[b"SENTINEL", b"MASTER", name.as_bytes()]));
-    match reply.as_deref().map(decode) {
-        Ok(Ok(Value::Map(_) | Value::Array(_))) => SentinelAnswer::KnowsMaster,
-        Ok(Ok(Value::Error(line))) => SentinelAnswer::of_error(lossy_text(line)),
-        Ok(_) => SentinelAnswer::Failed("unexpected reply".to_owned()),
+    match reply {
+        Ok(Value::Map(_) | Value::Array(_)) => SentinelAnswer::KnowsMaster,
+        Ok(other) => SentinelAnswer::of_error(error_text(&other).unwrap_or_else(|| "unexpected reply".to_owned())),
         Err(error) => SentinelAnswer::of_error(error.to_string()),
     }
 }

@@ -48,7 +48,7 @@ pub(super) fn run_trial(
         facts.shared_lock_error = outcome.as_ref().ok().and_then(Option::as_ref).map(ToString::to_string);
         facts.lock_cycle = Some(outcome.map(drop));
     }
-    capabilities.record_probe_reply(Capability::Reset, &connection.query(&["RESET"])?);
+    capabilities.record_probe_reply(Capability::Reset, &connection.query_raw(&["RESET"])?);
     facts.missing_capabilities = capabilities.missing();
     Ok(())
 }
@@ -59,17 +59,19 @@ fn probe_messages(
     publisher: &DirectConnection,
     subscriber: &DirectConnection,
 ) -> io::Result<()> {
-    let hello = subscriber.query(&["HELLO", "3"])?;
+    let hello = subscriber.query_raw(&["HELLO", "3"])?;
     if hello.starts_with(b"-") {
         capabilities.mark_missing(Capability::Resp3, &hello);
     }
-    for reply in [subscriber.subscribe(TEST_CHANNEL)?, publisher.query(&["PUBLISH", TEST_CHANNEL, ""])?] {
+    for reply in
+        [subscriber.query_raw(&["SUBSCRIBE", TEST_CHANNEL])?, publisher.query_raw(&["PUBLISH", TEST_CHANNEL, ""])?]
+    {
         if reply.starts_with(b"-") {
             capabilities.mark_missing(Capability::PubSub, &reply);
         }
     }
     if !capabilities.lacks(Capability::PubSub)
-        && !subscriber.next_message()?.starts_with(b">")
+        && !matches!(subscriber.next_message()?, redis::Value::Push { .. })
         && !capabilities.lacks(Capability::Resp3)
     {
         capabilities.mark_missing(Capability::Resp3, b"messages are not sent as pushes");

@@ -1,4 +1,4 @@
-//! A connection of the `redis` crate for blocking code. Commands and replies are RESP, as the lock store and the node's parsers take them.
+//! A connection of the `redis` crate for blocking code.
 
 use std::io;
 use std::sync::Arc;
@@ -14,12 +14,11 @@ use redis::{
     RedisResult, Value,
 };
 
-use super::reply::{encode, fail_on_error_reply, to_io_error};
+use super::reply::{ValueExt, fail_on_error_reply, to_io_error, to_resp};
 use super::runtime::block_until;
 use super::transport::ServerTarget;
 use lockgate_core::domain::Resp;
 use lockgate_core::text::escape;
-use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::handshake::is_resp3_refusal;
 
 /// The pause between two looks for a published message.
@@ -96,21 +95,20 @@ pub struct BlockingClient {
 }
 
 impl BlockingClient {
-    /// Sends one command and returns its reply as raw RESP. The reply timeout equals the connect timeout.
-    pub fn call(&mut self, args: &[&[u8]]) -> io::Result<Vec<u8>> {
+    /// Sends one command and returns its reply. The reply timeout equals the connect timeout.
+    pub fn call(&mut self, args: &[&[u8]]) -> io::Result<Value> {
         self.call_until(args, Instant::now() + self.timeout)
     }
 
     /// Like [`BlockingClient::call`], but waits until `deadline`.
-    pub fn call_until(&mut self, args: &[&[u8]], deadline: Instant) -> io::Result<Vec<u8>> {
+    pub fn call_until(&mut self, args: &[&[u8]], deadline: Instant) -> io::Result<Value> {
         // Not a pipeline of one command, which would hide the cause if the connection fails.
         let (mut connection, command) = (self.connection.clone(), Cmd::new().arg(args).take());
-        let reply = self.drive(connection.send_packed_command(&command), deadline)?;
-        Ok(self.to_raw(&reply))
+        self.drive(connection.send_packed_command(&command), deadline)
     }
 
-    /// Sends the commands in one write, and returns their replies as raw RESP.
-    pub fn pipeline<'a>(&mut self, commands: &[impl AsRef<[&'a [u8]]>], deadline: Instant) -> io::Result<Vec<Vec<u8>>> {
+    /// Sends the commands in one write, and returns their replies.
+    pub fn pipeline<'a>(&mut self, commands: &[impl AsRef<[&'a [u8]]>], deadline: Instant) -> io::Result<Vec<Value>> {
         if commands.is_empty() {
             return Ok(Vec::new());
         }
@@ -119,18 +117,17 @@ impl BlockingClient {
             pipeline.add_command(Cmd::new().arg(args.as_ref()).take());
         }
         let mut connection = self.connection.clone();
-        let replies = self.drive(connection.send_packed_commands(&pipeline, 0, commands.len()), deadline)?;
-        Ok(replies.iter().map(|reply| self.to_raw(reply)).collect())
+        self.drive(connection.send_packed_commands(&pipeline, 0, commands.len()), deadline)
     }
 
-    /// Returns the next message of a subscription as raw RESP. One that is not sent as a push arrives in place of a reply to `PING`.
-    pub fn next_message(&mut self, deadline: Instant) -> io::Result<Vec<u8>> {
+    /// Returns the next message of a subscription. One that is not sent as a push arrives in place of a reply to `PING`.
+    pub fn next_message(&mut self, deadline: Instant) -> io::Result<Value> {
         while Instant::now() < deadline {
             let reply = self.call_until(&[b"PING"], deadline)?;
             if let Some(PushInfo { kind, data }) = self.pushes.try_iter().find(|push| push.kind == PushKind::Message) {
-                return Ok(self.to_raw(&Value::Push { kind, data }));
+                return Ok(Value::Push { kind, data });
             }
-            if frame::decode(&reply).is_ok_and(|reply| reply.as_array().is_some_and(|parts| parts.len() == 3)) {
+            if reply.as_array().is_some_and(|parts| parts.len() == 3) {
                 return Ok(reply);
             }
             std::thread::sleep(MESSAGE_POLL_INTERVAL);
@@ -151,9 +148,8 @@ impl BlockingClient {
         })
     }
 
-    fn to_raw(&self, reply: &Value) -> Vec<u8> {
-        let mut raw = Vec::new();
-        encode(reply, self.resp, &mut raw);
-        raw
+    /// Only for the node's own parsers, such as the lock store's, which take RESP.
+    pub fn to_resp(&self, reply: &Value) -> Vec<u8> {
+        to_resp(reply, self.resp)
     }
 }

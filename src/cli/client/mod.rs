@@ -9,5 +9,5 @@ pub mod runtime;
 mod transport;
 
 pub use self::connection::BlockingClient;
-pub use self::reply::{error_text, lossy_text, to_io_error, unexpected_reply};
+pub use self::reply::{ValueExt, error_text, lossy_text, reply_text, to_io_error, unexpected_reply};
 pub use self::transport::{NodeConnector, ServerTarget};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-use super::reply::{disconnect_error, fail_on_error_reply};
+use super::reply::{disconnect_error, lossy_text};
 use super::runtime::block_until;
 use super::transport::{ServerTarget, Stream};
 
@@ -24,7 +24,9 @@ impl ServerTarget {
         let auth = login.password().map(|password| redis::cmd("AUTH").arg(login.username()).arg(password).take());
         for command in auth.into_iter().chain([redis::cmd("MONITOR")]) {
             block_until(deadline, monitor.stream.write_all(&command.get_packed_command()))?;
-            fail_on_error_reply(&monitor.read_frame(deadline)?).map_err(|error| self.add_login_hint(error))?;
+            if let Some(error) = monitor.read_frame(deadline)?.strip_prefix(b"-") {
+                return Err(self.add_login_hint(io::Error::other(lossy_text(error.trim_ascii_end()))));
+            }
         }
         Ok(monitor)
     }

@@ -1,4 +1,4 @@
-//! Turns the values and errors of the `redis` crate into the RESP and the I/O errors that the subcommands share with the node's code.
+//! Reads the values of the `redis` crate, and turns them and its errors into the RESP and the I/O errors that the node's code takes.
 
 use std::error::Error;
 use std::io;
@@ -7,10 +7,57 @@ use std::sync::Arc;
 use redis::{RedisError, Value};
 
 use lockgate_core::domain::Resp;
-use lockgate_resp::protocol::frame::{self, decode};
+use lockgate_resp::protocol::frame;
 
-/// Appends `value` as the server has sent it, except that text is a bulk string.
-pub(super) fn encode(value: &Value, resp: Resp, out: &mut Vec<u8>) {
+/// Reads a reply in the same way in RESP2 and RESP3.
+pub trait ValueExt {
+    /// The bytes of any kind of string.
+    fn as_bytes(&self) -> Option<&[u8]>;
+    /// The value of an integer, or of a string that contains one.
+    fn as_integer(&self) -> Option<i64>;
+    /// The elements of an array or a set. Unlike [`Value::as_sequence`], it has none for nil.
+    fn as_array(&self) -> Option<&[Value]>;
+    /// Looks up `name` in a map or a flat array.
+    fn get(&self, name: &str) -> Option<&Value>;
+}
+
+impl ValueExt for Value {
+    fn as_bytes(&self) -> Option<&[u8]> {
+        match self {
+            Value::BulkString(bytes) => Some(bytes),
+            Value::SimpleString(text) | Value::VerbatimString { text, .. } => Some(text.as_bytes()),
+            Value::Okay => Some(b"OK"),
+            _ => None,
+        }
+    }
+
+    fn as_integer(&self) -> Option<i64> {
+        match self {
+            Value::Int(number) => Some(*number),
+            other => str::from_utf8(other.as_bytes()?).ok()?.parse().ok(),
+        }
+    }
+
+    fn as_array(&self) -> Option<&[Value]> {
+        match self {
+            Value::Array(items) | Value::Set(items) => Some(items),
+            _ => None,
+        }
+    }
+
+    fn get(&self, name: &str) -> Option<&Value> {
+        self.as_map_iter()?.find(|(key, _)| key.as_bytes() == Some(name.as_bytes())).map(|(_, value)| value)
+    }
+}
+
+/// `value` as the server has sent it, except that text is a bulk string.
+pub(super) fn to_resp(value: &Value, resp: Resp) -> Vec<u8> {
+    let mut out = Vec::new();
+    encode(value, resp, &mut out);
+    out
+}
+
+fn encode(value: &Value, resp: Resp, out: &mut Vec<u8>) {
     let encode_all = |items: &[Value], out: &mut Vec<u8>| items.iter().for_each(|item| encode(item, resp, out));
     match value {
         Value::Int(number) => frame::write_integer(*number, out),
@@ -29,11 +76,6 @@ pub(super) fn encode(value: &Value, resp: Resp, out: &mut Vec<u8>) {
         Value::Map(pairs) => {
             frame::write_map_header(resp, pairs.len(), out);
             pairs.iter().flat_map(|(key, value)| [key, value]).for_each(|item| encode(item, resp, out));
-        }
-        Value::Push { kind, data } => {
-            frame::write_push_header(Resp::V3, data.len() + 1, out);
-            frame::bulk(kind.to_string(), out);
-            encode_all(data, out);
         }
         _ => frame::write_null(resp, out),
     }
@@ -64,16 +106,39 @@ pub fn lossy_text(bytes: &[u8]) -> String {
 }
 
 /// The server's message, if `reply` is an error.
-pub fn error_text(reply: &[u8]) -> Option<String> {
-    decode(reply).ok()?.as_error().map(lossy_text)
+pub fn error_text(reply: &Value) -> Option<String> {
+    let Value::ServerError(error) = reply else { return None };
+    Some(error_line(error.code(), error.details()))
 }
 
 /// Fails with the server's message if `reply` is an error.
-pub(super) fn fail_on_error_reply(reply: &[u8]) -> io::Result<()> {
+pub(super) fn fail_on_error_reply(reply: &Value) -> io::Result<()> {
     error_text(reply).map_or(Ok(()), |line| Err(io::Error::other(line)))
 }
 
 /// Builds the error for an unexpected reply to a `LOCK.*` command, using the server's error message if there is one.
-pub fn unexpected_reply(reply: &[u8]) -> io::Error {
+pub fn unexpected_reply(reply: &Value) -> io::Error {
     io::Error::other(error_text(reply).unwrap_or_else(|| "unexpected reply; is this a Lockgate server?".to_owned()))
+}
+
+/// The reply as it was sent, such as `+PONG`.
+pub fn reply_text(reply: &Value) -> String {
+    lossy_text(to_resp(reply, Resp::V3).trim_ascii_end())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_field_is_found_in_a_map_and_in_a_flat_array() {
+        for header in ["%3", "*6"] {
+            let reply = format!("{header}\r\n+a\r\n+OK\r\n$1\r\nb\r\n$2\r\n-7\r\n+c\r\n_\r\n");
+            let reply = redis::parse_redis_value(reply.as_bytes()).unwrap();
+            assert_eq!(reply.get("a").and_then(Value::as_bytes), Some(&b"OK"[..]));
+            assert_eq!(reply.get("b").and_then(Value::as_integer), Some(-7));
+            assert_eq!(reply.get("c").map(Value::as_array), Some(None));
+            assert_eq!(reply.get("OK"), None);
+        }
+    }
 }

@@ -5,14 +5,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use redis::Value;
 
 use crate::cli::args::ExecOptions;
-use crate::cli::client::ServerTarget;
+use crate::cli::client::{ServerTarget, ValueExt};
 use crate::cli::direct::REPLY_TIMEOUT;
 use crate::cli::fields::describe_holders;
 use crate::cli::table::{escape_truncated, format_duration_ms, now_ms};
 use lockgate_core::text::escape;
-use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Maximum characters of the holder's name in the progress line.
 const MAX_HOLDER_NAME_CHARS: usize = 40;
@@ -59,7 +59,7 @@ impl Drop for Progress {
 fn follow_position(node: &ServerTarget, key: &[u8], owner: &str, line: &Weak<Mutex<Line>>) -> io::Result<()> {
     let mut client = node.connect(REPLY_TIMEOUT)?;
     while line.strong_count() > 0 {
-        if let Ok(Value::Integer(position @ 1..)) = decode(&client.call(&[b"LOCK.POSITION", key, owner.as_bytes()])?) {
+        if let Value::Int(position @ 1..) = client.call(&[b"LOCK.POSITION", key, owner.as_bytes()])? {
             let info = client.call(&[b"LOCK.INFO", key])?;
             let holder = describe_freeze(&info).or_else(|| describe_lock_holder(&info, now_ms())).unwrap_or_default();
             let Some(line) = line.upgrade() else { break };
@@ -74,16 +74,14 @@ fn follow_position(node: &ServerTarget, key: &[u8], owner: &str, line: &Weak<Mut
     Ok(())
 }
 
-fn describe_freeze(info: &[u8]) -> Option<String> {
-    let info = decode(info).ok()?;
+fn describe_freeze(info: &Value) -> Option<String> {
     let text = |name| Some(escape_truncated(info.get(name)?.as_bytes()?, MAX_HOLDER_NAME_CHARS));
     Some(format!("; frozen by {}: {}", text("frozen_by")?, text("frozen_reason")?))
 }
 
 /// Describes the holder and its hold time at `now_ms`, from a `LOCK.INFO` reply.
-fn describe_lock_holder(info: &[u8], now_ms: u64) -> Option<String> {
-    let info = decode(info).ok()?;
-    let owner = escape_truncated(&describe_holders(&info)?, MAX_HOLDER_NAME_CHARS);
+fn describe_lock_holder(info: &Value, now_ms: u64) -> Option<String> {
+    let owner = escape_truncated(&describe_holders(info)?, MAX_HOLDER_NAME_CHARS);
     let since_ms = info.get("acquired_at").and_then(Value::as_integer).and_then(|at| u64::try_from(at).ok());
     let held = since_ms.map(|at| format!(" for {}", format_duration_ms(now_ms.saturating_sub(at))));
     Some(format!("; held by {owner}{}", held.unwrap_or_default()))
@@ -95,8 +93,9 @@ mod tests {
 
     #[test]
     fn the_progress_line_names_the_holder() {
+        let describe = |info: &[u8], now_ms| describe_lock_holder(&redis::parse_redis_value(info).unwrap(), now_ms);
         let info = b"%2\r\n$5\r\nowner\r\n$4\r\na\x1b[J\r\n$11\r\nacquired_at\r\n:1000\r\n";
-        assert_eq!(describe_lock_holder(info, 62_000).as_deref(), Some("; held by a\\x1b[J for 1m01s"));
-        assert_eq!(describe_lock_holder(b"%1\r\n$5\r\nowner\r\n_\r\n", 0), None, "a free lock has no holder");
+        assert_eq!(describe(info, 62_000).as_deref(), Some("; held by a\\x1b[J for 1m01s"));
+        assert_eq!(describe(b"%1\r\n$5\r\nowner\r\n_\r\n", 0), None, "a free lock has no holder");
     }
 }

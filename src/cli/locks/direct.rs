@@ -128,7 +128,7 @@ impl DirectLocks<'_> {
         };
         for master in masters {
             let queue = layout.queue_key(&LockKey::new(master.db, &record.key));
-            if master.query(&[&b"EXISTS"[..], &queue])? == b":1\r\n" {
+            if master.query(&[&b"EXISTS"[..], &queue])? == redis::Value::Int(1) {
                 return Ok(false);
             }
         }

@@ -1,5 +1,7 @@
 //! `lockgate locks end-guard`.
 
+use redis::Value;
+
 use super::bulk_force::confirm;
 use super::node::NodeLocks;
 use crate::cli::health::NodeHealth;
@@ -17,5 +19,5 @@ pub(super) fn end_guard(node: &mut NodeLocks<'_>, is_confirmed: bool) -> CliResu
         );
         confirm(&question, "the restart guard goes on")?;
     }
-    print(if node.call(&[b"LOCK.ENDGUARD"])? == b":0\r\n" { NO_GUARD } else { "the restart guard has ended\n" })
+    print(if node.call(&[b"LOCK.ENDGUARD"])? == Value::Int(0) { NO_GUARD } else { "the restart guard has ended\n" })
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use redis::Value;
+
 use super::listing::table_cell;
 use super::node::NodeLocks;
 use crate::cli::client::unexpected_reply;
@@ -9,7 +11,6 @@ use crate::cli::fields::{map_bytes, map_u64, reply_to_json};
 use crate::cli::output::{CliResult, fail, print, print_json};
 use crate::cli::table::{format_duration_ms, format_table, format_utc};
 use lockgate_core::text::escape;
-use lockgate_resp::protocol::frame::{Value, decode};
 
 pub(super) fn freeze(node: &mut NodeLocks<'_>, pattern: &str, reason: &str, ttl: Option<Duration>) -> CliResult {
     let ttl_ms = ttl.map(|ttl| ttl.as_millis().to_string());
@@ -20,7 +21,7 @@ pub(super) fn freeze(node: &mut NodeLocks<'_>, pattern: &str, reason: &str, ttl:
 }
 
 pub(super) fn thaw(node: &mut NodeLocks<'_>, pattern: &str) -> CliResult {
-    if node.call(&[b"LOCK.THAW", pattern.as_bytes()])? == b":0\r\n" {
+    if node.call(&[b"LOCK.THAW", pattern.as_bytes()])? == Value::Int(0) {
         return Err(fail(format!(
             "no freeze has exactly the pattern '{pattern}'; 'lockgate locks freezes' lists them"
         )));
@@ -30,11 +31,11 @@ pub(super) fn thaw(node: &mut NodeLocks<'_>, pattern: &str) -> CliResult {
 
 pub(super) fn print_freezes(node: &mut NodeLocks<'_>, as_json: bool) -> CliResult {
     let reply = node.call(&[b"LOCK.FREEZES"])?;
-    let Ok(Value::Array(freezes)) = decode(&reply) else { return Err(fail(unexpected_reply(&reply))) };
+    let Value::Array(freezes) = &reply else { return Err(fail(unexpected_reply(&reply))) };
     if as_json {
         return print_json(freezes.iter().map(reply_to_json).collect());
     }
-    let cells = |freeze: &Value<'_>| {
+    let cells = |freeze: &Value| {
         let bytes = |name| map_bytes(freeze, name).unwrap_or_default();
         let (since, left) = (map_u64(freeze, "since").map(format_utc), map_u64(freeze, "ttl").map(format_duration_ms));
         vec![

@@ -1,13 +1,14 @@
 //! `lockgate locks history`: the latest events of one lock, or of all that match, on all nodes.
 
+use redis::Value;
+
 use super::listing::table_cell;
 use super::node::NodeLocks;
 use crate::cli::args::HistoryOptions;
-use crate::cli::client::unexpected_reply;
+use crate::cli::client::{ValueExt, unexpected_reply};
 use crate::cli::fields::{ClientIdentity, map_bytes, map_text, map_u64, reply_to_json};
 use crate::cli::output::{CliResult, fail, print, print_json, usage_error};
 use crate::cli::table::{format_duration_ms, format_table, format_utc, now_ms};
-use lockgate_resp::protocol::frame::{Value, decode};
 
 const COLUMNS: [&str; 8] = ["TIME", "AGO", "EVENT", "OWNER", "WAITED/HELD", "CLIENT", "NODE", "FENCE"];
 const KEY_COLUMN: usize = 2;
@@ -20,12 +21,12 @@ pub(super) fn print_history(node: &mut NodeLocks<'_>, options: &HistoryOptions) 
     }
     let request = history_request(options, since_ms, until_ms);
     let reply = node.call(&request.iter().map(String::as_bytes).collect::<Vec<_>>())?;
-    let Ok(Value::Array(entries)) = decode(&reply) else { return Err(fail(unexpected_reply(&reply))) };
+    let Value::Array(entries) = &reply else { return Err(fail(unexpected_reply(&reply))) };
     if options.json {
         return print_json(entries.iter().map(reply_to_json).collect());
     }
     let mut notes: Vec<String> = entries.iter().filter_map(describe_notice).collect();
-    let events: Vec<&Value<'_>> = entries.iter().filter(|entry| describe_notice(entry).is_none()).collect();
+    let events: Vec<&Value> = entries.iter().filter(|entry| describe_notice(entry).is_none()).collect();
     if events.len() >= options.count as usize {
         notes.push(format!("these are the latest {} events; raise --count for more\n", options.count));
     } else if entries.iter().any(|entry| map_text(entry, "event") == "history_start") {
@@ -52,7 +53,7 @@ fn history_request(options: &HistoryOptions, since_ms: Option<u64>, until_ms: Op
 }
 
 /// The table has a column for the key only in a search, and one for the other holder only if there is an overlap.
-fn format_events(events: &[&Value<'_>], has_keys: bool, now_ms: u64) -> String {
+fn format_events(events: &[&Value], has_keys: bool, now_ms: u64) -> String {
     let has_overlap = events.iter().any(|event| map_text(event, "event") == "overlap");
     let mut headers = COLUMNS.to_vec();
     let mut rows: Vec<Vec<String>> = events.iter().map(|event| event_cells(event, now_ms)).collect();
@@ -69,7 +70,7 @@ fn format_events(events: &[&Value<'_>], has_keys: bool, now_ms: u64) -> String {
     format_table(&headers, &[1, 4 + usize::from(has_keys)], &rows)
 }
 
-fn describe_other_holder(event: &Value<'_>) -> String {
+fn describe_other_holder(event: &Value) -> String {
     let owner = table_cell(&map_bytes(event, "other_owner").unwrap_or_default());
     match &ClientIdentity::of_other_holder(event).describe()[..] {
         [] => owner,
@@ -78,7 +79,7 @@ fn describe_other_holder(event: &Value<'_>) -> String {
 }
 
 /// A line of text, if `entry` says that the history is incomplete.
-fn describe_notice(entry: &Value<'_>) -> Option<String> {
+fn describe_notice(entry: &Value) -> Option<String> {
     let node = map_text(entry, "node");
     match entry.get("event")?.as_bytes()? {
         b"history_start" => {
@@ -89,7 +90,7 @@ fn describe_notice(entry: &Value<'_>) -> Option<String> {
     }
 }
 
-fn event_cells(event: &Value<'_>, now_ms: u64) -> Vec<String> {
+fn event_cells(event: &Value, now_ms: u64) -> Vec<String> {
     let at_ms = map_u64(event, "at");
     let cell = |name| table_cell(&map_bytes(event, name).unwrap_or_default());
     let late = if matches!(&*map_text(event, "event"), "overrun" | "overlap") { " late" } else { "" };

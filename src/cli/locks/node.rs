@@ -2,11 +2,13 @@
 
 use std::collections::HashSet;
 
+use redis::Value;
+
 use super::bulk_force::HoldSource;
 use super::listing::{ListedLock, LockVisitor, report_io_error, table_cell};
 use super::record::{LockKind, LockRecord};
 use crate::cli::args::LockFilter;
-use crate::cli::client::{BlockingClient, ServerTarget, error_text};
+use crate::cli::client::{BlockingClient, ServerTarget, ValueExt, error_text};
 use crate::cli::direct::{DirectConnection, REPLY_TIMEOUT};
 use crate::cli::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64};
 use crate::cli::lock_list::{FIRST_CURSOR, read_lock_page};
@@ -17,7 +19,6 @@ use lockgate_config::{Config, LimitsConfig};
 use lockgate_core::domain::{Fence, PriorityLevel};
 use lockgate_core::mode::LockMode;
 use lockgate_core::text::escape;
-use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::log::print_error;
 
 /// `LOCK.LIST` reads only 4096 bytes of a value. A lock whose owner and metadata are shorter than this is certainly complete.
@@ -33,8 +34,8 @@ impl<'a> NodeLocks<'a> {
         Ok(NodeLocks { server, client })
     }
 
-    /// Returns the raw reply. Fails on an error reply.
-    pub(super) fn call(&mut self, args: &[&[u8]]) -> CliResult<Vec<u8>> {
+    /// Fails on an error reply.
+    pub(super) fn call(&mut self, args: &[&[u8]]) -> CliResult<Value> {
         let reply = self.client.call(args).map_err(|error| fail(self.server.diagnose_error(&error)))?;
         match error_text(&reply) {
             Some(error) => Err(self.report_error_reply(&error)),
@@ -59,7 +60,7 @@ impl<'a> NodeLocks<'a> {
             let LockRecord { key, owner, kind, .. } = &lock.record;
             let meta_len = match kind {
                 LockKind::Fenced { meta, .. } => meta.len(),
-                LockKind::SetNx if matches!(&node.call(&[b"TYPE", key])?[..], b"+hash\r\n" | b"+zset\r\n") => {
+                LockKind::SetNx if matches!(node.call(&[b"TYPE", key])?.as_bytes(), Some(b"hash" | b"zset")) => {
                     print_error(format_args!("'{}' is not a string and cannot be exported; skipped", table_cell(key)));
                     return Ok(None);
                 }
@@ -69,23 +70,14 @@ impl<'a> NodeLocks<'a> {
             if owner.len() + meta_len < MAX_COMPLETE_LISTED_BYTES || !lock.record.mode().is_exclusive() {
                 return Ok(Some(lock));
             }
-            Ok(decode(&node.call(&[b"LOCK.INFO", key])?).ok().as_ref().and_then(parse_lock))
+            Ok(parse_lock(&node.call(&[b"LOCK.INFO", key])?))
         })
     }
 
     /// Returns `None` if the lock has been released meanwhile.
     fn with_whole_value(&mut self, mut lock: ListedLock) -> CliResult<Option<ListedLock>> {
-        match decode(&self.call(&[b"GET", &lock.record.key])?) {
-            Ok(Value::Bulk(value)) => lock.record.owner = value.to_vec(),
-            Ok(Value::Error(line)) => {
-                return Err(fail(format!(
-                    "could not read the value of '{}': {}",
-                    table_cell(&lock.record.key),
-                    line.escape_ascii()
-                )));
-            }
-            _ => return Ok(None),
-        }
+        let Value::BulkString(value) = self.call(&[b"GET", &lock.record.key])? else { return Ok(None) };
+        lock.record.owner = value;
         Ok(Some(lock))
     }
 
@@ -104,7 +96,7 @@ impl<'a> NodeLocks<'a> {
         let (mut next, mut visited) = (Some(FIRST_CURSOR.to_vec()), HashSet::new());
         while let Some(cursor) = next {
             let (mut locks, mut groups) = (Vec::new(), Vec::new());
-            let sort = |info: &Value<'_>| match &*map_text(info, "mode") {
+            let sort = |info: &Value| match &*map_text(info, "mode") {
                 "shared" | "counted" => groups.push((
                     map_bytes(info, "key").unwrap_or_default(),
                     map_u64(info, "limit"),
@@ -120,7 +112,7 @@ impl<'a> NodeLocks<'a> {
                 let mut args: Vec<&[u8]> = vec![b"LOCK.HOLDERS", &key];
                 args.extend(filter.owner.iter().flat_map(|owner| [b"OWNER", owner.as_bytes()]));
                 let reply = self.call(&args)?;
-                for hold in decode(&reply).map_err(fail)?.as_array().unwrap_or_default() {
+                for hold in reply.as_array().unwrap_or_default() {
                     let counted = limit.and_then(|limit| LockMode::counted(limit, map_u64(hold, "permits")?));
                     let lock = parse_hold(hold, key.clone(), counted.unwrap_or(LockMode::SHARED));
                     locks.extend(lock.map(|lock| ListedLock { waiters: waiters.unwrap_or(0), ..lock }));
@@ -140,7 +132,7 @@ impl<'a> NodeLocks<'a> {
         let mut status = Ok(());
         for key in keys {
             let outcome = match self.call(&[b"LOCK.FORCE", key.as_bytes()]) {
-                Ok(reply) if reply == b":0\r\n" => "not held",
+                Ok(Value::Int(0)) => "not held",
                 Ok(_) => "freed",
                 Err(code) => {
                     status = Err(code);
@@ -154,13 +146,13 @@ impl<'a> NodeLocks<'a> {
 
     /// Since when the history of `key` is complete, if that can be read.
     pub(super) fn history_since_ms(&mut self, key: &[u8]) -> Option<u64> {
-        map_u64(&decode(&self.client.call(&[b"LOCK.INFO", key]).ok()?).ok()?, "history_since")
+        map_u64(&self.client.call(&[b"LOCK.INFO", key]).ok()?, "history_since")
     }
 
     /// Whether the node's upstream is a cluster. Fails for a quorum, where the import's script would reach only one master.
     pub(super) fn is_cluster_for_import(&mut self) -> CliResult<bool> {
         let reply = self.call(&[b"LOCK.CONFIG", b"GET", b"upstream"])?;
-        let url = decode(&reply).map(|config| map_text(&config, "upstream")).map_err(fail)?;
+        let url = map_text(&reply, "upstream");
         let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
         if scheme.contains("quorum") {
             return Err(fail("not supported on a quorum; take the locks with LOCK.ACQUIRE"));
@@ -170,8 +162,7 @@ impl<'a> NodeLocks<'a> {
 
     /// The limits, with the node's own for a lock's owner and `META`.
     pub(super) fn read_limits(&mut self) -> CliResult<LimitsConfig> {
-        let reply = self.call(&[b"LOCK.CONFIG", b"GET", b"limits.*"])?;
-        let settings = decode(&reply).map_err(fail)?;
+        let settings = self.call(&[b"LOCK.CONFIG", b"GET", b"limits.*"])?;
         let size =
             |name, default| parse_size(&map_text(&settings, name)).map_or(default, |bytes| ByteSize(bytes as usize));
         let limits = Config::default().limits;
@@ -209,17 +200,17 @@ impl HoldSource for NodeLocks<'_> {
         let fence = hold.fence().map(|fence| fence.0.to_string());
         let mut args: Vec<&[u8]> = vec![b"LOCK.FORCE", &hold.key, b"OWNER", &hold.owner];
         args.extend(fence.iter().flat_map(|fence| [b"FENCE", fence.as_bytes()]));
-        Ok(self.call(&args)? == b":1\r\n")
+        Ok(self.call(&args)? == Value::Int(1))
     }
 }
 
 /// Parses a `LOCK.INFO` map. Returns `None` if the lock is not held.
-fn parse_lock(info: &Value<'_>) -> Option<ListedLock> {
+fn parse_lock(info: &Value) -> Option<ListedLock> {
     parse_hold(info, map_bytes(info, "key")?, LockMode::EXCLUSIVE)
 }
 
 /// Parses the fields that `LOCK.INFO` and `LOCK.HOLDERS` have in common.
-fn parse_hold(info: &Value<'_>, key: Vec<u8>, mode: LockMode) -> Option<ListedLock> {
+fn parse_hold(info: &Value, key: Vec<u8>, mode: LockMode) -> Option<ListedLock> {
     let acquired_at_ms = map_u64(info, "acquired_at");
     let kind = map_u64(info, "fence").map_or(LockKind::SetNx, |fence| LockKind::Fenced {
         fence: Some(Fence(fence)),

@@ -1,5 +1,7 @@
 //! `lockgate locks profile`: what each family costs, on all nodes.
 
+use redis::Value;
+
 use super::node::NodeLocks;
 use crate::cli::args::ProfileOrder;
 use crate::cli::client::unexpected_reply;
@@ -7,12 +9,11 @@ use crate::cli::fields::reply_to_json;
 use crate::cli::output::{CliResult, fail, print, print_json};
 use crate::cli::profile::{PROFILE_HEADERS, ProfileRow};
 use crate::cli::table::format_table;
-use lockgate_resp::protocol::frame::{Value, decode};
 
 pub(super) fn print_profile(node: &mut NodeLocks<'_>, order: ProfileOrder, count: u32, as_json: bool) -> CliResult {
     let reply =
         node.call(&[b"LOCK.PROFILE", b"COUNT", count.to_string().as_bytes(), b"BY", order.name().as_bytes()])?;
-    let Ok(Value::Array(families)) = decode(&reply) else { return Err(fail(unexpected_reply(&reply))) };
+    let Value::Array(families) = &reply else { return Err(fail(unexpected_reply(&reply))) };
     if as_json {
         return print_json(families.iter().map(reply_to_json).collect());
     }

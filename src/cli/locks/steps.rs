@@ -3,16 +3,17 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use redis::Value;
+
 use super::node::NodeLocks;
 use crate::cli::args::{HeldLock, LockRequest};
 use crate::cli::client::outage::is_timeout_or_disconnect;
-use crate::cli::client::{BlockingClient, ServerTarget, lossy_text, unexpected_reply};
+use crate::cli::client::{BlockingClient, ServerTarget, ValueExt, error_text, unexpected_reply};
 use crate::cli::connect::select_node;
 use crate::cli::direct::REPLY_TIMEOUT;
 use crate::cli::output::{CliResult, fail, print, report_busy_lock};
 use lockgate_config::units::format_duration;
 use lockgate_core::text::escape;
-use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::log::print_error;
 
 /// Nothing renews the lock, so the node's own default would end it in the middle of an ordinary job.
@@ -70,17 +71,13 @@ fn ask(
     ];
     words.extend(options.into_iter().filter_map(|(name, value)| Some([name.to_owned(), value?])).flatten());
     let reply = client.call_until(&to_args(&words), Instant::now() + wait + REPLY_TIMEOUT)?;
-    match decode(&reply) {
-        Ok(Value::Null) => Ok(Answer::Busy(None)),
-        Ok(Value::Error(line)) if line.starts_with(b"FROZEN ") => {
-            Ok(Answer::Busy(line.strip_prefix(b"FROZEN ").map(lossy_text)))
-        }
-        grant => grant
-            .ok()
-            .and_then(|grant| read_number(&grant, &request.key))
-            .map(Answer::Granted)
-            .ok_or_else(|| unexpected_reply(&reply)),
+    if reply == Value::Nil {
+        return Ok(Answer::Busy(None));
     }
+    if let Some(reason) = error_text(&reply).as_deref().and_then(|line| line.strip_prefix("FROZEN ")) {
+        return Ok(Answer::Busy(Some(reason.to_owned())));
+    }
+    read_number(&reply, &request.key).map(Answer::Granted).ok_or_else(|| unexpected_reply(&reply))
 }
 
 /// Whether a node is stopping or starting, or its upstream is failing over.
@@ -99,8 +96,8 @@ pub(super) fn release(node: &mut NodeLocks<'_>, lock: &HeldLock) -> CliResult {
     report_change(&node.call(&[b"LOCK.RELEASE", lock.key.as_bytes(), lock.owner.as_bytes()])?, lock, "released")
 }
 
-fn report_change(reply: &[u8], HeldLock { key, owner }: &HeldLock, change: &str) -> CliResult {
-    match decode(reply).ok().and_then(|reply| read_number(&reply, key)) {
+fn report_change(reply: &Value, HeldLock { key, owner }: &HeldLock, change: &str) -> CliResult {
+    match read_number(reply, key) {
         Some(1) => print(&format!("{}: {change}\n", escape(key))),
         Some(_) => Err(fail(format!("'{owner}' does not hold '{key}'"))),
         None => Err(fail(unexpected_reply(reply))),
@@ -114,7 +111,7 @@ fn lease_words(ttl: Option<Duration>) -> impl Iterator<Item = String> {
 }
 
 /// The number in a reply, with or without `WITHTTL`. Warns if the default lease was shortened.
-fn read_number(reply: &Value<'_>, key: &str) -> Option<i64> {
+fn read_number(reply: &Value, key: &str) -> Option<i64> {
     let Some([number, lease_ms]) = reply.as_array() else { return reply.as_integer() };
     let lease = Duration::from_millis(lease_ms.as_integer()?.unsigned_abs());
     if lease < DEFAULT_TTL.mul_f64(0.99) {

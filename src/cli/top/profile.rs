@@ -90,19 +90,20 @@ fn draw_busiest_keys(frame: &mut Frame<'_>, area: Rect, family: &ProfileRow) {
 
 #[cfg(test)]
 mod tests {
-    use lockgate_resp::protocol::frame::Value;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
+    use redis::Value;
 
     use super::*;
 
     fn family(pattern: &'static str, key: &'static str, near_expiry: i64) -> ProfileRow {
-        ProfileRow::parse(&Value::map(vec![
-            ("pattern", Value::Bulk(pattern.as_bytes())),
-            ("waited", Value::Integer(61_000)),
-            ("near_expiry", Value::Integer(near_expiry)),
-            ("hottest", Value::Array(vec![Value::Bulk(key.as_bytes())])),
-            ("hottest_grants", Value::Array(vec![Value::Integer(2000)])),
+        let text = |text: &str| Value::BulkString(text.into());
+        ProfileRow::parse(&Value::Map(vec![
+            (text("pattern"), text(pattern)),
+            (text("waited"), Value::Int(61_000)),
+            (text("near_expiry"), Value::Int(near_expiry)),
+            (text("hottest"), Value::Array(vec![text(key)])),
+            (text("hottest_grants"), Value::Array(vec![Value::Int(2000)])),
         ]))
     }
 
