@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use lockgate_core::recovery::LeaseCopy;
-use lockgate_node::peers::{RpcOrigin, RpcRequest};
+use lockgate_node::peers::{RpcOrigin, query};
 use lockgate_store::GrantGate;
 use lockgate_upstream::router::Router;
 
@@ -106,9 +106,10 @@ impl Copier<'_> {
     /// Sends a peer all long leases. A batch that it misses meanwhile clears `is_awaited`, so that it gets them again.
     async fn catch_up(&self, id: Arc<str>, arrival: u64, is_awaited: bool) {
         let is_kept = async |copies: Vec<LeaseCopy>| {
-            let request = RpcRequest::CopyLeases { is_awaited: true, copies };
-            let responses = self.recovery.node.rpc.query_nodes(ANSWER_TIMEOUT, vec![id.clone()], &request).await;
-            if responses.sum_counts() == 0 {
+            let request = query::CopyLeases { is_awaited: true, copies };
+            let responses = self.recovery.node.rpc.query_nodes(ANSWER_TIMEOUT, vec![id.clone()], request).await;
+            let is_kept = responses.values().any(|is_kept| *is_kept);
+            if !is_kept {
                 tokio::time::sleep(if responses.received.is_empty() {
                     Duration::from_millis(1)
                 } else {
@@ -116,7 +117,7 @@ impl Copier<'_> {
                 })
                 .await;
             }
-            responses.sum_counts() > 0
+            is_kept
         };
         let mut has_all = is_awaited || is_kept(Vec::new()).await;
         if has_all {
@@ -173,14 +174,13 @@ impl Copier<'_> {
                 .collect(),
             false => Vec::new(),
         };
-        let request = RpcRequest::CopyLeases { is_awaited: !awaited.is_empty(), copies };
+        let request = query::CopyLeases { is_awaited: !awaited.is_empty(), copies };
         if awaited.is_empty() {
-            return self.recovery.node.rpc.broadcast(&request);
+            return self.recovery.node.rpc.broadcast(&request.into());
         }
         let ids: Vec<Arc<str>> = awaited.iter().map(|(id, _)| id.clone()).collect();
         let responses = self.recovery.peers.ask_until_answered(&ids, &request).await;
-        let has_kept =
-            |id: &Arc<str>| responses.received.iter().any(|(from, fields)| from == id && fields[..] == [b"1"]);
+        let has_kept = |id: &Arc<str>| responses.received.iter().any(|(from, is_kept)| from == id && *is_kept);
         for (id, arrival) in awaited.iter().filter(|(id, _)| !has_kept(id)) {
             self.change(id, *arrival, |recipient| (recipient.is_awaited, recipient.has_all) = (false, false));
         }
@@ -211,7 +211,7 @@ impl RecoveryPeers {
         let (node, sender, request_id) = (self.node.clone(), origin.sender_id.to_owned(), origin.request_id);
         let respond = move |is_kept: bool| {
             if is_awaited {
-                node.rpc.respond(&sender, request_id, &[if is_kept { b"1" } else { b"0" }.to_vec()]);
+                node.rpc.respond::<query::CopyLeases>(&sender, request_id, &is_kept);
             }
         };
         if self.node.store.leases().grant_gate().is_none() || self.node.membership.is_handing_over() {

@@ -10,7 +10,8 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_core::recovery::SlotSet;
 use lockgate_locks::wait_queues::WaitQueues;
 use lockgate_node::Node;
-use lockgate_node::peers::{RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, RpcResponses, StoredLists, run_name};
+use lockgate_node::peers::response::Takeover;
+use lockgate_node::peers::{Query, RPC_TIMEOUT, RpcOrigin, RpcRequest, RpcResponses, StoredLists, query, run_name};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::cluster::state::ClusterState;
 use lockgate_upstream::router::Router;
@@ -76,14 +77,18 @@ impl RecoveryPeers {
     }
 
     /// Sends `request` to all peers. Resolves when those of `awaited` that are still peers have answered, or after `ANSWER_TIMEOUT`.
-    pub async fn ask_until_answered(&self, awaited: &[Arc<str>], request: &RpcRequest) -> RpcResponses {
+    pub async fn ask_until_answered<Q: Query + Clone>(
+        &self,
+        awaited: &[Arc<str>],
+        request: &Q,
+    ) -> RpcResponses<Q::Response> {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
         let ask = async || {
             let _ = tokio::time::timeout_at(deadline, self.node.rpc.wait_until_connected()).await;
             let live: Vec<_> = awaited.iter().filter(|id| self.node.membership.is_live_peer(id)).cloned().collect();
             match live.is_empty() {
                 true => RpcResponses::default(),
-                false => self.node.rpc.query_by_broadcast(deadline - Instant::now(), live, request).await,
+                false => self.node.rpc.query_by_broadcast(deadline - Instant::now(), live, request.clone()).await,
             }
         };
         let ask_after = async |delay| {
@@ -107,7 +112,7 @@ impl RecoveryPeers {
         self.node.membership.request_heartbeat();
         let peers = self.reachable_peers();
         if !peers.is_empty() {
-            self.node.rpc.query_nodes(RPC_TIMEOUT, peers, &RpcRequest::KeepsLeases).await;
+            self.node.rpc.query_nodes(RPC_TIMEOUT, peers, query::KeepsLeases {}).await;
         }
     }
 
@@ -153,7 +158,7 @@ impl RecoveryPeers {
         let (peers, _) = self.node.rpc.split_by_reachability(&[]);
         let of_peers = async {
             if !peers.is_empty() {
-                self.node.rpc.query_nodes(CHECK_ALL_TIMEOUT, peers, &RpcRequest::CheckAllLocks).await;
+                self.node.rpc.query_nodes(CHECK_ALL_TIMEOUT, peers, query::CheckAllLocks {}).await;
             }
         };
         join(self.check_own_locks(), of_peers).await;
@@ -167,10 +172,10 @@ impl RecoveryPeers {
     /// Responds when this node has read its locks again.
     pub fn check_locks_for_peer(&self, origin: &RpcOrigin<'_>) {
         if self.node.store.leases().is_empty() {
-            return origin.acknowledge();
+            return origin.respond::<query::CheckAllLocks>(());
         }
         let (rpc, sender, request_id) = (self.node.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
-        self.state.request_full_check(Box::new(move || rpc.respond(&sender, request_id, &[])));
+        self.state.request_full_check(Box::new(move || rpc.respond::<query::CheckAllLocks>(&sender, request_id, &())));
     }
 
     pub fn on_round_started(&self, router: &Rc<Router>) {
@@ -187,37 +192,35 @@ impl RecoveryPeers {
 
     /// The slots that a peer keeps closed until their locks are restored.
     pub async fn ask_for_suspect_slots(&self) -> SlotSet {
-        decode_suspect_slots(&self.ask_until_answered(&self.live_peers(), &RpcRequest::SuspectSlots).await)
+        merge_suspect_slots(&self.ask_until_answered(&self.live_peers(), &query::SuspectSlots {}).await)
     }
 
     /// Responds after a poll, because the sender's map may show a move that this node has yet to see.
     pub fn report_suspect_slots(&self, origin: &RpcOrigin<'_>) {
         let Some(cluster) = origin.router.cluster_state().filter(|_| self.node.store.leases().is_in_use()) else {
-            return origin.acknowledge();
+            return origin.respond::<query::SuspectSlots>(None);
         };
         let (rpc, sender, request_id) = (self.node.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
         tokio::task::spawn_local(async move {
             let _ = tokio::time::timeout(ANSWER_TIMEOUT / 2, cluster.refresh_slot_map()).await;
-            rpc.respond(&sender, request_id, &[encode_suspect_slots(&cluster)]);
+            rpc.respond::<query::SuspectSlots>(&sender, request_id, &Some(suspect_slots(&cluster)));
         });
     }
 
-    /// Returns the number of the answer.
-    pub fn on_takeover_request(&self, lists: Option<StoredLists>, peer: &str) -> u64 {
+    pub fn on_takeover_request(&self, lists: Option<StoredLists>, peer: &str) -> Takeover {
         let name = self.name_of(peer).filter(|_| self.node.store.leases().gate().is_some() && !self.is_stopping());
-        self.takeover_requests.answer(name, lists) as u64
+        self.takeover_requests.answer(name, lists)
     }
 }
 
-pub(super) fn encode_suspect_slots(cluster: &ClusterState) -> Vec<u8> {
-    cluster.slots.read(|table| table.suspect().to_string()).into_bytes()
+pub(super) fn suspect_slots(cluster: &ClusterState) -> SlotSet {
+    cluster.slots.read(|table| table.suspect().clone())
 }
 
 /// The slots that any of the peers suspects.
-pub(super) fn decode_suspect_slots(responses: &RpcResponses) -> SlotSet {
-    let parse = |(_, fields): &(_, RpcArgs)| SlotSet::parse(str::from_utf8(fields.first()?).ok()?);
+pub(super) fn merge_suspect_slots(responses: &RpcResponses<Option<SlotSet>>) -> SlotSet {
     let mut slots = SlotSet::default();
-    responses.received.iter().filter_map(parse).for_each(|suspect| slots.extend_from(&suspect));
+    responses.values().flatten().for_each(|suspect| slots.extend_from(suspect));
     slots
 }
 

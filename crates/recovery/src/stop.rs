@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use lockgate_core::recovery::register::Departure;
 use lockgate_core::recovery::{HeldLeases, IndexDetail, IndexManifest, LeaseCount, Unprotected};
 use lockgate_node::Node;
+use lockgate_node::peers::response::Takeover;
 use lockgate_store::recovery::{Access, DigestsChange, IndexStore, MasterConnection};
 use lockgate_store::{StoreError, companion};
 use lockgate_upstream::cluster::state::ClusterState;
@@ -22,7 +23,7 @@ use crate::index_requests::{IndexStatus, IndexWriterStatus};
 use crate::lease_counts::count_leases;
 use crate::logic::IndexState;
 use crate::records::highest_numbers;
-use crate::takeover_requests::{Answer, Request};
+use crate::takeover_requests::Request;
 
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -63,9 +64,10 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
         let deadline = if has_leases { deadline.max(outage_deadline) } else { deadline };
 
         let are_all_stored = self.store_full_index(has_leases, deadline).await;
-        let answer = if leases.is_empty() { Answer::Stored } else { self.ask_peers_until(deadline).await };
+        let answer = if leases.is_empty() { Takeover::Stored } else { self.ask_peers_until(deadline).await };
         if are_all_stored {
-            let departure = if has_leases && answer == Answer::Refused { Departure::Stopped } else { Departure::Left };
+            let departure =
+                if has_leases && answer == Takeover::Refused { Departure::Stopped } else { Departure::Left };
             self.recovery.report_departure(self.router, departure).await;
         }
         self.leave(gate, answer, are_all_stored).await;
@@ -122,23 +124,23 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
         are_stored && store.leases().usage().unprotected[Unprotected::Memory] == 0
     }
 
-    async fn ask_peers_until(&self, deadline: Instant) -> Answer {
+    async fn ask_peers_until(&self, deadline: Instant) -> Takeover {
         let outcome = timeout_at(deadline, self.ask_peers()).await;
         let leases = self.recovery.node.store.leases().usage().leases;
         if outcome.is_err() && leases > 0 {
             tracing::warn!(leases, "no peer has taken over this node's leases; a failover can lose those locks");
         }
-        outcome.unwrap_or(Answer::Refused)
+        outcome.unwrap_or(Takeover::Refused)
     }
 
     /// A peer that is silent is asked again, because it may have yet to reconnect after an outage.
-    async fn ask_peers(&self) -> Answer {
+    async fn ask_peers(&self) -> Takeover {
         let peers = &self.recovery.peers;
         loop {
             let mut has_silent_peer = !self.can_reach_peers();
             for peer in peers.reachable_peers() {
                 match self.ask_peer(&peer).await {
-                    Some(Answer::Refused) => {}
+                    Some(Takeover::Refused) => {}
                     Some(answer) => {
                         tracing::info!(node = %peer, "passed this node's leases on");
                         return answer;
@@ -147,7 +149,7 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
                 }
             }
             if !has_silent_peer {
-                return Answer::Refused;
+                return Takeover::Refused;
             }
             tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
         }
@@ -155,7 +157,7 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
 
     /// Returns the peer's last answer, or `None` if it is silent. After a failover this node writes its indexes again, and asks the peer to
     /// read the new versions.
-    async fn ask_peer(&self, peer: &Arc<str>) -> Option<Answer> {
+    async fn ask_peer(&self, peer: &Arc<str>) -> Option<Takeover> {
         let mut answered = None;
         loop {
             let status = self.recovery.lease_index.store_all(IndexDetail::Handover).await;
@@ -164,9 +166,9 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
                 versions: status.written_indexes().map(|index| (index.roster_slot, index.manifest.version)).collect(),
             };
             match answered {
-                Some((_, Answer::Working)) => tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await,
+                Some((_, Takeover::Working)) => tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await,
                 Some((asked, answer)) if asked == request => return Some(answer),
-                _ if request.versions.is_empty() && !request.is_complete => return Some(Answer::Refused),
+                _ if request.versions.is_empty() && !request.is_complete => return Some(Takeover::Refused),
                 _ => {}
             }
             let answer = request.send(&self.recovery.peers.node.rpc, peer).await?;
@@ -180,17 +182,17 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
     }
 
     /// Deletes the indexes if a peer has stored their keys, and otherwise leaves them to the next node.
-    async fn leave(&self, gate: &EpochGate, answer: Answer, are_all_stored: bool) {
+    async fn leave(&self, gate: &EpochGate, answer: Takeover, are_all_stored: bool) {
         let RecoveryContext { lease_index, .. } = self.recovery;
         let Node { store, membership, clock, .. } = &*self.recovery.node;
         let status = lease_index.finish();
         let count = count_leases(self.recovery);
-        let is_handed_over = answer != Answer::Refused && status.unstored_count == 0;
+        let is_handed_over = answer != Takeover::Refused && status.unstored_count == 0;
         (self.announce_departure)(is_handed_over).await;
-        let remaining = if answer == Answer::Refused { count.leases } else { count.unindexed };
+        let remaining = if answer == Takeover::Refused { count.leases } else { count.unindexed };
         membership.set_remaining_leases(if is_handed_over { 0 } else { remaining.count });
         let is_needed = count.leases.is_held_at(clock.now_unix_ms()) || store.leases().lease_totals().has_unlimited;
-        let keeps_indexes = is_needed && !(is_handed_over && answer == Answer::Stored);
+        let keeps_indexes = is_needed && !(is_handed_over && answer == Takeover::Stored);
         let is_complete = are_all_stored && self.is_complete(&status);
         let final_leases = is_complete.then_some(HeldLeases { count: status.key_count(), ..count.leases });
         let mut masters = self.router.lock_masters();

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use lockgate_core::recovery::{Chunk, IndexDetail, StoredIndex, Unprotected};
 use lockgate_node::Node;
+use lockgate_node::peers::response::Takeover;
 use lockgate_store::recovery::{Access, IndexStore, read_roster};
 use lockgate_store::{StoreError, companion};
 use lockgate_upstream::cluster::slot::Slot;
@@ -20,7 +21,7 @@ use tokio::time::Instant;
 use crate::connections::master_changed;
 use crate::context::RecoveryContext;
 use crate::logic::IndexState;
-use crate::takeover_requests::{Answer, IndexVersions, Request};
+use crate::takeover_requests::{IndexVersions, Request};
 
 /// One chunk is read upstream while the keys of another enter the ledgers.
 const CHUNKS_IN_FLIGHT_MAX: usize = 2;
@@ -150,12 +151,12 @@ impl<'a> Successor<'a> {
 
 impl Successor<'_> {
     /// Serves the request of a node that stops.
-    pub async fn take_over_on_request(&self, node: &str, request: &Request) -> Result<Answer, StoreError> {
+    pub async fn take_over_on_request(&self, node: &str, request: &Request) -> Result<Takeover, StoreError> {
         let indexes = self.read_manifests(node, &request.versions).await?;
         let listed_count: u64 =
             indexes.iter().filter_map(|(_, index)| index.manifest.as_ref()).map(|manifest| manifest.key_count).sum();
         if self.load(node, &indexes, true).await? < listed_count || self.recovery.peers.is_stopping() {
-            return Ok(Answer::Refused);
+            return Ok(Takeover::Refused);
         }
         if !self.recovery.answer_for_inherited_leases(self.router).await {
             return Err(master_changed());
@@ -163,6 +164,6 @@ impl Successor<'_> {
         if request.is_complete && self.has_kept_all() {
             self.recovery.state.mark_taken_over(node);
         }
-        Ok(if indexes.is_empty() || self.store_own_index().await { Answer::Stored } else { Answer::Loaded })
+        Ok(if indexes.is_empty() || self.store_own_index().await { Takeover::Stored } else { Takeover::Loaded })
     }
 }

@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockgate_node::peers::{ListVersion, PeerRpc, RpcRequest, StoredLists};
+use lockgate_node::peers::response::Takeover;
+use lockgate_node::peers::{ListVersion, PeerRpc, StoredLists, query};
 use lockgate_store::StoreError;
 use lockgate_upstream::cluster::slot::Slot;
 use parking_lot::Mutex;
@@ -17,17 +18,6 @@ const REQUESTS_MAX: usize = 256;
 /// The version of each index of a node, by the index's slot.
 pub(super) type IndexVersions = Vec<(Option<Slot>, u64)>;
 
-/// The discriminants are sent to peers, so they must not change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Answer {
-    Refused = 0,
-    Working = 1,
-    /// The peer's ledger has the leases. It could not store their keys, so the indexes have to stay.
-    Loaded = 2,
-    /// The peer's own indexes have them too.
-    Stored = 3,
-}
-
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Request {
     pub is_complete: bool,
@@ -36,15 +26,12 @@ pub(super) struct Request {
 
 impl Request {
     /// Returns `None` if `peer` does not answer.
-    pub async fn send(&self, rpc: &PeerRpc, peer: &Arc<str>) -> Option<Answer> {
+    pub async fn send(&self, rpc: &PeerRpc, peer: &Arc<str>) -> Option<Takeover> {
         let versions =
             self.versions.iter().map(|&(slot, version)| ListVersion { slot: slot.map(Slot::number), version });
         let lists = Some(StoredLists { is_complete: self.is_complete, versions: versions.collect() });
-        let responses = rpc.query_nodes(RESPONSE_TIMEOUT, vec![peer.clone()], &RpcRequest::TakeOver { lists }).await;
-        let answer = [Answer::Working, Answer::Loaded, Answer::Stored]
-            .into_iter()
-            .find(|answer| *answer as u64 == responses.sum_counts());
-        responses.silent_peers.is_empty().then_some(answer.unwrap_or(Answer::Refused))
+        let responses = rpc.query_nodes(RESPONSE_TIMEOUT, vec![peer.clone()], query::TakeOver { lists }).await;
+        responses.received.first().map(|(_, answer)| *answer)
     }
 
     fn from_lists(StoredLists { is_complete, versions }: StoredLists) -> Request {
@@ -56,36 +43,36 @@ impl Request {
 /// The latest request of each node that is stopping, by its name in rosters.
 #[derive(Default)]
 pub(super) struct TakeoverRequests {
-    requests: Mutex<VecDeque<(String, Request, Answer)>>,
+    requests: Mutex<VecDeque<(String, Request, Takeover)>>,
     arrived: Notify,
 }
 
 impl TakeoverRequests {
     /// `node` is `None` if this node takes over nothing.
-    pub fn answer(&self, node: Option<String>, lists: Option<StoredLists>) -> Answer {
-        node.zip(lists).map_or(Answer::Refused, |(node, lists)| self.enqueue(node, Request::from_lists(lists)))
+    pub fn answer(&self, node: Option<String>, lists: Option<StoredLists>) -> Takeover {
+        node.zip(lists).map_or(Takeover::Refused, |(node, lists)| self.enqueue(node, Request::from_lists(lists)))
     }
 
-    fn enqueue(&self, node: String, request: Request) -> Answer {
+    fn enqueue(&self, node: String, request: Request) -> Takeover {
         let mut requests = self.requests.lock();
         if let Some((.., answer)) = requests.iter().find(|known| known.0 == node && known.1 == request) {
             return *answer;
         }
         requests.retain(|known| known.0 != node);
         requests.truncate(REQUESTS_MAX);
-        requests.push_front((node, request, Answer::Working));
+        requests.push_front((node, request, Takeover::Working));
         self.arrived.notify_one();
-        Answer::Working
+        Takeover::Working
     }
 
     pub fn is_working_for(&self, node: &str) -> bool {
-        self.requests.lock().iter().any(|known| known.0 == node && known.2 == Answer::Working)
+        self.requests.lock().iter().any(|known| known.0 == node && known.2 == Takeover::Working)
     }
 
     /// Answers the requests with `take_over`, the oldest first.
-    pub async fn serve(&self, take_over: impl AsyncFn(&str, &Request) -> Result<Answer, StoreError>) {
+    pub async fn serve(&self, take_over: impl AsyncFn(&str, &Request) -> Result<Takeover, StoreError>) {
         loop {
-            let oldest = self.requests.lock().iter().rfind(|known| known.2 == Answer::Working).cloned();
+            let oldest = self.requests.lock().iter().rfind(|known| known.2 == Takeover::Working).cloned();
             let Some((node, request, _)) = oldest else {
                 self.arrived.notified().await;
                 continue;
@@ -96,7 +83,7 @@ impl TakeoverRequests {
             match outcome {
                 Ok(answer) => requests[at].2 = answer,
                 Err(error) if error.is_permanent_refusal() && !error.is_caused_by_move() => {
-                    requests[at].2 = Answer::Refused
+                    requests[at].2 = Takeover::Refused
                 }
                 // The sender's next repeat of the request starts the takeover again.
                 Err(_) => _ = requests.remove(at),

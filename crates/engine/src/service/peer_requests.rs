@@ -2,7 +2,7 @@
 
 use lockgate_libraries::fair;
 use lockgate_locks::freeze;
-use lockgate_node::peers::{RpcOrigin, RpcRequest};
+use lockgate_node::peers::{Rows, RpcOrigin, RpcRequest, query};
 
 use super::LockService;
 
@@ -15,8 +15,10 @@ impl LockService {
         let (driver, deadlocks) = (&locks.queues.queue_driver, &locks.queues.deadlocks);
         let (waiters, history) = (&inspection.waiter_commands, &inspection.history_query);
         match request {
-            R::ResignLeadership => origin.respond(locks.leadership.request_resignation()),
-            R::SetConfig { pairs } => origin.respond(peer_config.apply_for_peer(&pairs, origin.sender_id)),
+            R::ResignLeadership => origin.respond::<query::ResignLeadership>(locks.leadership.request_resignation()),
+            R::SetConfig { pairs } => {
+                origin.respond::<query::SetConfig>(peer_config.apply_for_peer(&pairs, origin.sender_id))
+            }
             R::InheritPositions { waiters } => {
                 let now = node.clock.now();
                 locks.tables.inherited_positions.insert_all(
@@ -24,7 +26,7 @@ impl LockService {
                     now.plus_ms(node.settings.queue_position_ttl_ms),
                     now,
                 );
-                origin.acknowledge();
+                origin.respond::<query::InheritPositions>(());
             }
 
             R::Released { key, releases } => driver.on_peer_releases(&key, releases, false, origin.router),
@@ -37,45 +39,60 @@ impl LockService {
             R::ForceReleased { key, owner } => locks.tables.keepalives.request_recheck(&key, owner.as_bytes()),
             R::FenceOffset { offset_us, max_fence } => {
                 locks.calls.grants.adopt_peer_fences(offset_us, max_fence);
-                origin.respond(true);
+                origin.respond::<query::FenceOffset>(true);
             }
-            R::LocksOfUser { user } => origin.respond(locks.tables.holds.by_user().holds_of(&user, usize::MAX)),
+            R::LocksOfUser { user } => {
+                origin.respond::<query::LocksOfUser>(locks.tables.holds.by_user().holds_of(&user, usize::MAX))
+            }
             R::Freezes { change } => freeze::on_peer_freezes(&node.store, change.as_deref(), origin),
-            R::HoldEnded { key, sent_ago_us, hold, present_hold } => {
-                origin.respond(locks.tables.deletions.end_hold_for_peer(&key, sent_ago_us, hold, present_hold))
-            }
+            R::HoldEnded { key, sent_ago_us, hold, present_hold } => origin.respond::<query::HoldEnded>(
+                locks.tables.deletions.end_hold_for_peer(&key, sent_ago_us, hold, present_hold),
+            ),
             R::HoldNotices { notices } => locks.tables.holds.on_peer_notices(&notices),
 
             R::WaitNotices { notices } => locks.on_wait_notices(notices),
-            R::CountWaiters { key } => origin.respond(inspection.local_waiters.count(&key)),
-            R::ListQueues { max } => origin.respond(inspection.waiter_counts.encode_local_queues(max)),
-            R::ListLongestWaits { max } => origin.respond(inspection.waiter_counts.local_longest_waits(max)),
-            R::RankOfWaiter { key, owner } => origin.respond(waiters.local_rank(&key, &owner)),
-            R::CountWaitersAhead { key, rank } => origin.respond(waiters.local_waiters_ahead(&key, rank)),
-            R::ListWaiters { key, max } => origin.respond(waiters.encode_local_waiters(&key, max)),
-            R::ListWaiterClients { key, max } => origin.respond(waiters.encode_local_clients(&key, max)),
+            R::CountWaiters { key } => origin.respond::<query::CountWaiters>(inspection.local_waiters.count(&key)),
+            R::ListQueues { max } => origin.respond::<query::ListQueues>(inspection.waiter_counts.queues_for_peer(max)),
+            R::ListLongestWaits { max } => {
+                origin.respond::<query::ListLongestWaits>(inspection.waiter_counts.longest_waits_for_peer(max))
+            }
+            R::RankOfWaiter { key, owner } => {
+                origin.respond::<query::RankOfWaiter>(inspection.local_waiters.rank_of(&key, &owner))
+            }
+            R::CountWaitersAhead { key, rank } => {
+                origin.respond::<query::CountWaitersAhead>(inspection.local_waiters.count_ahead_of(&key, rank))
+            }
+            R::ListWaiters { key, max } => origin.respond::<query::ListWaiters>(waiters.waiters_for_peer(&key, max)),
+            R::ListWaiterClients { key, max } => {
+                origin.respond::<query::ListWaiterClients>(waiters.clients_for_peer(&key, max))
+            }
             R::CancelWaiter { key, owner } => {
-                origin.respond(waiters.cancel_local_waiter(&key, &owner, || origin.router.service_caller(key.db)))
+                origin.respond::<query::CancelWaiter>(
+                    waiters.cancel_local_waiter(&key, &owner, || origin.router.service_caller(key.db)),
+                )
             }
-            R::PromoteWaiter { key, owner, level } => {
-                origin
-                    .respond(waiters.promote_local_waiter(&key, &owner, level, || origin.router.service_caller(key.db)))
-            }
+            R::PromoteWaiter { key, owner, level } => origin.respond::<query::PromoteWaiter>(
+                waiters.promote_local_waiter(&key, &owner, level, || origin.router.service_caller(key.db)),
+            ),
 
-            R::BlockingWaits { holds } => origin.respond(deadlocks.waits_blocking_holds(&holds).encode()),
-            R::LocksOfOwner { owner } => origin.respond(deadlocks.keys_held_by(&owner)),
-            R::VerifyVictim { call } => origin.respond(deadlocks.on_suspected_victim(call)),
-            R::FirstWaiter { key } => origin.respond(deadlocks.first_waiter(&key)),
-            R::WaitEdges => origin.respond(deadlocks.encode_local_graph()),
-            R::DeadlockHistory { max } => origin.respond(self.inspection.deadlock_reports().encode_history(max)),
+            R::BlockingWaits { holds } => {
+                origin.respond::<query::BlockingWaits>(deadlocks.waits_blocking_holds(&holds))
+            }
+            R::LocksOfOwner { owner } => origin.respond::<query::LocksOfOwner>(deadlocks.keys_held_by(&owner)),
+            R::VerifyVictim { call } => origin.respond::<query::VerifyVictim>(deadlocks.on_suspected_victim(call)),
+            R::FirstWaiter { key } => origin.respond::<query::FirstWaiter>(deadlocks.first_waiter(&key)),
+            R::WaitEdges => origin.respond::<query::WaitEdges>(inspection.deadlock_reports().edges_for_peer()),
+            R::DeadlockHistory { max } => {
+                origin.respond::<query::DeadlockHistory>(Rows(inspection.deadlock_reports().local_history(max)))
+            }
 
             R::FamilyDetected { glob, form } => {
                 libraries.learner.on_peer_family(&glob, form.as_deref(), origin.sender_id)
             }
-            R::TokenUsed { used } => origin.respond(libraries.learner.detect_for_peer(&used)),
+            R::TokenUsed { used } => origin.respond::<query::TokenUsed>(libraries.learner.detect_for_peer(&used)),
             R::ForgetFamily { glob, at_s } => {
                 self.libraries.forget_command().forget(&glob, at_s);
-                origin.acknowledge();
+                origin.respond::<query::ForgetFamily>(());
             }
             R::LockScript { digest, shape } => fair::on_lock_script(&libraries.fair, digest, shape),
             R::FirstPoller { key, report } => fair::on_first_poller(&libraries.fair, &key, report, origin.sender_id),
@@ -86,7 +103,7 @@ impl LockService {
 
             R::KeepsLeases => {
                 recovery.peers.on_lease_keeper(origin.sender_id);
-                origin.acknowledge();
+                origin.respond::<query::KeepsLeases>(());
             }
             R::RoundStarted => recovery.peers.on_round_started(origin.router),
             R::SlotRoundStarted { roster_slot } => recovery.peers.on_slot_round_started(roster_slot, origin.router),
@@ -95,31 +112,33 @@ impl LockService {
                 libraries.fair.on_flush();
                 recovery.peers.check_locks_for_peer(origin);
             }
-            R::TakeOver { lists } => origin.respond(recovery.peers.on_takeover_request(lists, origin.sender_id)),
+            R::TakeOver { lists } => {
+                origin.respond::<query::TakeOver>(recovery.peers.on_takeover_request(lists, origin.sender_id))
+            }
             R::ReadRegisters { wants_response, slot } => recovery.on_register_changed(wants_response.0, slot, origin),
             R::CopyLeases { is_awaited, copies } => recovery.peers.on_copies(copies, is_awaited, origin),
 
-            R::FindHolders { locks } => origin.respond(inspection.holders.encode_reports(locks)),
-            R::KnownLocks { db } => origin.respond(inspection.directory.encode_local_locks(db)),
+            R::FindHolders { locks } => {
+                origin.respond::<query::FindHolders>(inspection.holders.holders_for_peer(locks))
+            }
+            R::KnownLocks { db } => origin.respond::<query::KnownLocks>(inspection.directory.locks_for_peer(db)),
             R::ListLockNames { db, cursor, max } => {
-                origin.respond(inspection.directory.encode_local_page(db, cursor, max))
+                origin.respond::<query::ListLockNames>(inspection.directory.page_for_peer(db, cursor, max))
             }
             R::CleanDeparture { unlisted_for_ms } => {
                 inspection.directory.on_clean_departure(unlisted_for_ms.0, origin.sender_id);
-                origin.acknowledge();
+                origin.respond::<query::CleanDeparture>(());
             }
-            R::Profile { db } => origin.respond(self.inspection.profile_query().encode_local_families(db)),
-            R::ReadHistory { key, count, until_us, since_us } => {
-                origin.respond(history.collector.encode_local_history(
-                    &key,
-                    count,
-                    since_us.unwrap_or(0)..=until_us.unwrap_or(u64::MAX),
-                ))
+            R::Profile { db } => {
+                origin.respond::<query::Profile>(self.inspection.profile_query().families_for_peer(db))
             }
+            R::ReadHistory { key, count, until_us, since_us } => origin.respond::<query::ReadHistory>(
+                history.collector.history_for_peer(&key, count, since_us.unwrap_or(0)..=until_us.unwrap_or(u64::MAX)),
+            ),
             R::FindHistoryKeys { key, search } => history.find_keys_for_peer(key, search, origin),
             R::SearchAudit { key, search } => history.search_audit_for_peer(key, search, origin),
             R::HasLapsed { key, owner, is_token } => {
-                origin.respond(locks.tables.holds.take_lapsed(&key, &owner, is_token))
+                origin.respond::<query::HasLapsed>(locks.tables.holds.take_lapsed(&key, &owner, is_token))
             }
         }
     }

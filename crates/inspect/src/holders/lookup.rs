@@ -15,15 +15,12 @@ use lockgate_libraries::fair::FairTable;
 use lockgate_locks::holds::Holds;
 use lockgate_node::Node;
 use lockgate_node::hold_id::HoldId;
-use lockgate_node::peers::{
-    LockReading, OrEmpty, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, encode_number, parse_number, take_up_to_bytes,
-};
+use lockgate_node::peers::response::{KnownHolder, LockKnowledge};
+use lockgate_node::peers::{self, LockReading, OrEmpty, RPC_RESPONSE_BYTES_MAX, take_up_to_bytes};
 use lockgate_store::HeldLock;
 
 use crate::history::HistoryLog;
 
-/// Start of the history, whether the lease matches, lease end, time of the grant, and client.
-const RESPONSE_FIELDS: usize = 5;
 /// Two lease ends count as the same if they differ by at most this and a thousandth of the hold's age, for round trips and clock drift.
 const LEASE_END_TOLERANCE_US: u64 = 250_000;
 
@@ -91,25 +88,22 @@ impl HolderReport {
         self.history_since_us = self.history_since_us.max(other.history_since_us);
     }
 
-    fn encode(&self) -> [Vec<u8>; RESPONSE_FIELDS] {
-        let since = self.history_since_us.map(encode_number).unwrap_or_default();
-        let Some(holder) = &self.holder else { return [since, vec![], vec![], vec![], vec![]] };
-        let numbers = [u64::from(holder.has_same_lease), holder.lease_end_us, holder.granted_at_us];
-        let [has_same_lease, lease_end, granted_at] = numbers.map(encode_number);
-        [since, has_same_lease, lease_end, granted_at, holder.client.as_bytes().to_vec()]
+    fn into_response(self) -> LockKnowledge {
+        let holder = self.holder.map(|Holder { client, granted_at_us, has_same_lease, lease_end_us, .. }| {
+            KnownHolder { has_same_lease, lease_end_us, granted_at_us, client }
+        });
+        LockKnowledge { history_since_us: OrEmpty(self.history_since_us), holder: OrEmpty(holder) }
     }
 
-    fn decode(fields: &[Vec<u8>], node: &Arc<str>) -> Self {
-        let [since, has_same_lease, lease_end, granted_at, client] = fields else { return HolderReport::default() };
-        let holder =
-            parse_number(lease_end).zip(parse_number(granted_at)).map(|(lease_end_us, granted_at_us)| Holder {
-                client: ClientLabel::from_bytes(client),
-                node: node.clone(),
-                granted_at_us,
-                has_same_lease: has_same_lease == b"1",
-                lease_end_us,
-            });
-        HolderReport { holder, history_since_us: parse_number(since) }
+    fn from_response(lock: LockKnowledge, node: &Arc<str>) -> Self {
+        let holder = lock.holder.0.map(|KnownHolder { has_same_lease, lease_end_us, granted_at_us, client }| Holder {
+            client,
+            node: node.clone(),
+            granted_at_us,
+            has_same_lease,
+            lease_end_us,
+        });
+        HolderReport { holder, history_since_us: lock.history_since_us.0 }
     }
 }
 
@@ -131,10 +125,10 @@ impl HolderLookup {
             return reports;
         }
         let sent = take_up_to_bytes(queries, RPC_RESPONSE_BYTES_MAX, |query| query.key.name.len());
-        let request = RpcRequest::FindHolders { locks: sent.map(HolderQuery::to_reading).collect() };
-        for (node, fields) in self.node.rpc.query_all(request).await.received {
-            for (report, fields) in reports.iter_mut().zip(fields.chunks(RESPONSE_FIELDS)) {
-                report.merge(HolderReport::decode(fields, &node));
+        let request = peers::query::FindHolders { locks: sent.map(HolderQuery::to_reading).collect() };
+        for (node, locks) in self.node.rpc.query_all(request).await.received {
+            for (report, lock) in reports.iter_mut().zip(locks) {
+                report.merge(HolderReport::from_response(lock, &node));
             }
         }
         reports
@@ -145,9 +139,9 @@ impl HolderLookup {
         self.find_holders(&[HolderQuery::new(key, held)]).await.pop().unwrap_or_default()
     }
 
-    pub fn encode_reports(&self, locks: Vec<LockReading>) -> RpcArgs {
+    pub fn holders_for_peer(&self, locks: Vec<LockReading>) -> Vec<LockKnowledge> {
         let now = self.node.clock.now();
-        locks.into_iter().flat_map(|lock| self.answer(&HolderQuery::from_reading(lock), now).encode()).collect()
+        locks.into_iter().map(|lock| self.answer(&HolderQuery::from_reading(lock), now).into_response()).collect()
     }
 
     /// The Unix time since which this node has all its events of `key`. `None` if it keeps no history.

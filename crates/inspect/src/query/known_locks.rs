@@ -11,7 +11,8 @@ use lockgate_core::recovery::Unprotected;
 use lockgate_libraries::fair::FairTable;
 use lockgate_locks::holds::Holds;
 use lockgate_node::Node;
-use lockgate_node::peers::{OrEmpty, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, parse_number};
+use lockgate_node::peers::response::{LockInventory, NodeLocks};
+use lockgate_node::peers::{OrEmpty, Query, query};
 use lockgate_store::unlisted::{has_issued_fences, read_import_id};
 use lockgate_store::{Store, StoreError};
 use lockgate_upstream::call::caller::LinkCaller;
@@ -50,13 +51,6 @@ pub struct KnownPage {
     pub gaps: Vec<String>,
 }
 
-/// One node's locks in a database.
-enum NodeLocks {
-    Names(Vec<Arc<[u8]>>),
-    Families(Vec<Vec<u8>>),
-    TooMany,
-}
-
 /// The locks of all live nodes in one database.
 #[derive(Debug, Default)]
 pub struct KnownLocks {
@@ -92,26 +86,6 @@ impl KnownLocks {
     }
 }
 
-impl NodeLocks {
-    fn encode(self) -> RpcArgs {
-        let (form, entries): (&[u8], RpcArgs) = match self {
-            NodeLocks::Names(names) => (b"names", names.iter().map(|name| name.to_vec()).collect()),
-            NodeLocks::Families(globs) => (b"families", globs),
-            NodeLocks::TooMany => (b"", Vec::new()),
-        };
-        let fits = entries.iter().map(Vec::len).sum::<usize>() <= RPC_RESPONSE_BYTES_MAX;
-        if fits { [vec![form.to_vec()], entries].concat() } else { Vec::new() }
-    }
-
-    fn decode(mut fields: impl Iterator<Item = Vec<u8>>) -> NodeLocks {
-        match fields.next().as_deref() {
-            Some(b"names") => NodeLocks::Names(fields.map(Arc::from).collect()),
-            Some(b"families") => NodeLocks::Families(fields.collect()),
-            _ => NodeLocks::TooMany,
-        }
-    }
-}
-
 /// Asks the nodes for their locks, and keeps track of whether there can be others.
 pub struct LockDirectory {
     node: Arc<Node>,
@@ -127,7 +101,7 @@ impl LockDirectory {
 
     /// Asks all nodes. `service` is Lockgate's own caller in `db`.
     pub async fn collect(&self, service: &LinkCaller, db: Db) -> KnownLocks {
-        let (answers, unlisted_causes) = self.ask_peers(service, RpcRequest::KnownLocks { db }).await;
+        let (answers, unlisted_causes) = self.ask_peers(service, query::KnownLocks { db }).await;
         let has_gaps = self.node.store.capabilities().lacks(Capability::PubSub);
         let mut known = KnownLocks { has_gaps, unlisted_causes, ..KnownLocks::default() };
         known.add(db, self.local_locks(db));
@@ -139,7 +113,7 @@ impl LockDirectory {
     pub async fn collect_page(&self, service: &LinkCaller, db: Db, cursor: u64, count: usize) -> KnownPage {
         // The name after the last gives the next cursor.
         let max = count + 1;
-        let (mut answers, causes) = self.ask_peers(service, RpcRequest::ListLockNames { db, cursor, max }).await;
+        let (mut answers, causes) = self.ask_peers(service, query::ListLockNames { db, cursor, max }).await;
         answers.push((self.node.membership.local_node().id.clone(), Some(self.local_page(db, cursor, max))));
         let (mut names, mut gaps) = (Vec::new(), Vec::new());
         for (node, locks) in answers {
@@ -172,7 +146,7 @@ impl LockDirectory {
     async fn ask_peers(
         &self,
         service: &LinkCaller,
-        request: RpcRequest,
+        request: impl Query<Response = LockInventory>,
     ) -> (Vec<(Arc<str>, Option<NodeLocks>)>, Option<Causes>) {
         self.node.store.freezes().wait_until_loaded().await;
         let is_quorum = !Store::has_single_master(service);
@@ -180,10 +154,9 @@ impl LockDirectory {
         let import = async { if is_quorum { None } else { read_import.await.ok().flatten() } };
         let (responses, import_id) = join(self.node.rpc.query_all(request), import).await;
         let mut answers: Vec<_> = responses.silent_peers.into_iter().map(|node| (node, None)).collect();
-        for (node, fields) in responses.received {
-            let mut fields = fields.into_iter();
-            self.adopt_unlisted_time(fields.next().as_deref().and_then(parse_number));
-            answers.push((node, Some(NodeLocks::decode(fields))));
+        for (node, LockInventory { unlisted_for_ms, locks }) in responses.received {
+            self.adopt_unlisted_time(unlisted_for_ms.0);
+            answers.push((node, Some(locks)));
         }
         let lost_at = self.node.membership.roster().locks_lost_at();
         let may_have_unlisted = import_id.is_some() || self.unlisted_for_ms() != Some(0);
@@ -276,19 +249,16 @@ impl LockDirectory {
         let leases = self.node.store.leases();
         let has_no_locks = || leases.is_empty() && self.holds.table().count_live_holds(self.node.clock.now()) == 0;
         if (has_passed_leases && leases.usage().unprotected[Unprotected::Memory] == 0) || has_no_locks() {
-            self.node
-                .rpc
-                .query_all(RpcRequest::CleanDeparture { unlisted_for_ms: OrEmpty(self.unlisted_for_ms()) })
-                .await;
+            self.node.rpc.query_all(query::CleanDeparture { unlisted_for_ms: OrEmpty(self.unlisted_for_ms()) }).await;
         }
     }
 
-    pub fn encode_local_locks(&self, db: Db) -> (OrEmpty<u64>, RpcArgs) {
-        (OrEmpty(self.unlisted_for_ms()), self.local_locks(db).encode())
+    pub fn locks_for_peer(&self, db: Db) -> LockInventory {
+        LockInventory { unlisted_for_ms: OrEmpty(self.unlisted_for_ms()), locks: self.local_locks(db) }
     }
 
-    pub fn encode_local_page(&self, db: Db, cursor: u64, max: usize) -> (OrEmpty<u64>, RpcArgs) {
-        (OrEmpty(self.unlisted_for_ms()), self.local_page(db, cursor, max).encode())
+    pub fn page_for_peer(&self, db: Db, cursor: u64, max: usize) -> LockInventory {
+        LockInventory { unlisted_for_ms: OrEmpty(self.unlisted_for_ms()), locks: self.local_page(db, cursor, max) }
     }
 
     pub fn on_clean_departure(&self, unlisted_for_ms: Option<u64>, peer: &str) {

@@ -1,4 +1,5 @@
-//! Adds the pollers of `fair` rules to this node's waiters. A poller can also be in the key's wait queue, with a delayed retry or a ticket.
+//! Answers the questions about this node's waiters, for its own clients and for its peers. The pollers of `fair` rules count as waiters.
+//! A poller can also be in the key's wait queue, with a delayed retry or a ticket.
 
 use std::sync::Arc;
 
@@ -52,7 +53,7 @@ impl LocalWaiters {
     }
 
     /// The clients that keep retrying a key which is not known to be a lock. One of them may have got it by now.
-    pub fn undetected_waiters(&self, key: &LockKey) -> Vec<Waiter> {
+    fn undetected_waiters(&self, key: &LockKey) -> Vec<Waiter> {
         if self.detection_table.scope_of(key) != KeyScope::Undetected {
             return Vec::new();
         }
@@ -85,6 +86,35 @@ impl LocalWaiters {
             true => waiter.owner.clone(),
             false => rules.owner_of_set_nx(key, &waiter.owner).into(),
         }
+    }
+
+    pub fn rank_of(&self, key: &LockKey, owner: &[u8]) -> Option<WaiterRank> {
+        let poller = || self.unqueued_pollers(key).into_iter().find(|poller| *poller.owner == *owner);
+        self.queued_rank(key, owner).or_else(|| poller().map(|poller| poller.rank))
+    }
+
+    pub(super) fn queued_rank(&self, key: &LockKey, owner: &[u8]) -> Option<WaiterRank> {
+        self.wait_queues.read_queue(key, |queue| queue.rank_of(owner)).flatten()
+    }
+
+    pub fn count_ahead_of(&self, key: &LockKey, rank: WaiterRank) -> u64 {
+        let pollers = self.unqueued_pollers(key).iter().filter(|poller| poller.rank < rank).count();
+        (self.wait_queues.read_queue(key, |queue| queue.waiters_ahead_of(rank)).unwrap_or(0) + pollers) as u64
+    }
+
+    /// The first `count` waiters in grant order, with the owners that are shown for them.
+    pub(super) fn list(&self, key: &LockKey, count: usize) -> Vec<Waiter> {
+        let mut waiters = self.unqueued_pollers(key);
+        waiters.extend(self.undetected_waiters(key));
+        // A poller can enter the queue between the two reads.
+        let queued =
+            self.wait_queues.read_queue(key, |queue| queue.waiters(count, self.node.clock.now())).unwrap_or_default();
+        waiters.retain(|poller| queued.iter().all(|waiter| waiter.owner != poller.owner));
+        waiters.extend(queued);
+        waiters.sort_by_key(|waiter| waiter.rank);
+        waiters.truncate(count);
+        waiters.iter_mut().for_each(|waiter| waiter.owner = self.shown_owner(key, waiter));
+        waiters
     }
 
     pub fn count(&self, key: &LockKey) -> u64 {

@@ -7,7 +7,8 @@ use lockgate_core::domain::Db;
 use lockgate_locks::context::RequestContext;
 use lockgate_locks::events::EventStream;
 use lockgate_node::Node;
-use lockgate_node::peers::{RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, RpcResponses, take_up_to_bytes};
+use lockgate_node::peers::response::{FamilyProfile, Texts};
+use lockgate_node::peers::{Field, Numbers, RPC_RESPONSE_BYTES_MAX, Rows, RpcResponses, query, take_up_to_bytes};
 use lockgate_node::reply::{CallResult, LockReply, array, bulk, integer};
 use lockgate_resp::commands::lock_args::{ProfileArgs, ProfileOrder};
 
@@ -17,9 +18,7 @@ use super::outage::name_missing_nodes;
 use crate::logic::{Durations, FamilyTotals, HOTTEST_MAX, Overlap, merge_families, sort_by_cost};
 use crate::stats::Profile;
 
-/// Pattern, counts, waits, holds, the grants of the keys, the lengths of the texts, and those texts joined. The texts are the names of the
-/// keys, and then those of each overlap: its key, its times, and the owner and client of both holders.
-const FIELDS_PER_FAMILY: usize = 7;
+/// An overlap's key, its times, and the owner and client of both holders.
 const TEXTS_PER_OVERLAP: usize = 6;
 const DEFAULT_COUNT: u64 = 20;
 
@@ -31,12 +30,12 @@ pub struct ProfileQuery<'a> {
 
 impl ProfileQuery<'_> {
     pub async fn run(&self, ctx: &RequestContext, args: ProfileArgs) -> CallResult {
-        let request = RpcRequest::Profile { db: ctx.db };
+        let request = query::Profile { db: ctx.db };
         let RpcResponses { received: responses, silent_peers: mut missing } = self.node.rpc.query_all(request).await;
         missing.extend(self.node.membership.roster().dead_peers(self.node.clock.now()).map(|(id, _)| id.clone()));
-        let remote = responses.iter().flat_map(|(_, fields)| fields.chunks(FIELDS_PER_FAMILY));
+        let remote = responses.into_iter().flat_map(|(_, families)| families.0);
         let mut families = merge_families(
-            remote.filter_map(|fields| decode(ctx.db, fields)).chain(self.profile.totals(ctx.db, self.stream)),
+            remote.map(|family| from_response(ctx.db, family)).chain(self.profile.totals(ctx.db, self.stream)),
         );
         families.sort_by_key(|FamilyTotals { counts, .. }| {
             let total = match args.order {
@@ -64,10 +63,10 @@ impl ProfileQuery<'_> {
         Ok(array(shown.into_iter().map(|family| name_missing_nodes(family, &missing))))
     }
 
-    pub fn encode_local_families(&self, db: Db) -> RpcArgs {
+    pub fn families_for_peer(&self, db: Db) -> Rows<FamilyProfile> {
         let families = sort_by_cost(self.profile.totals(db, self.stream), |family| family.counts);
-        let size = |fields: &[Vec<u8>; FIELDS_PER_FAMILY]| fields.iter().map(Vec::len).sum();
-        take_up_to_bytes(families.into_iter().map(encode), RPC_RESPONSE_BYTES_MAX, size).flatten().collect()
+        let size = |family: &FamilyProfile| family.to_args().iter().map(Vec::len).sum();
+        Rows(take_up_to_bytes(families.into_iter().map(to_response), RPC_RESPONSE_BYTES_MAX, size).collect())
     }
 }
 
@@ -111,53 +110,41 @@ fn overlap_reply(Overlap { key, at_ms, late_ms, holders: [late, other] }: &Overl
     ])
 }
 
-fn encode_numbers(numbers: impl IntoIterator<Item = u64>) -> Vec<u8> {
-    numbers.into_iter().map(|number| number.to_string()).collect::<Vec<_>>().join(" ").into_bytes()
-}
-
-fn decode_numbers(text: &[u8]) -> Option<Vec<u64>> {
-    str::from_utf8(text).ok()?.split_whitespace().map(|word| word.parse().ok()).collect()
-}
-
-fn encode(
-    FamilyTotals { pattern, mut counts, waits, holds, keys, overlaps, .. }: FamilyTotals,
-) -> [Vec<u8>; FIELDS_PER_FAMILY] {
+fn to_response(FamilyTotals { pattern, mut counts, waits, holds, keys, overlaps, .. }: FamilyTotals) -> FamilyProfile {
     let names = keys.iter().map(|(name, _)| name.to_vec());
-    let texts = Vec::from_iter(names.chain(overlaps.into_iter().flat_map(encode_overlap)));
-    [
+    FamilyProfile {
         pattern,
-        encode_numbers(counts.fields_mut().map(|count| *count)),
-        encode_numbers(waits.to_wire()),
-        encode_numbers(holds.to_wire()),
-        encode_numbers(keys.iter().map(|(_, grants)| *grants)),
-        encode_numbers(texts.iter().map(|text| text.len() as u64)),
-        texts.concat(),
-    ]
+        counts: Numbers(counts.fields_mut().map(|count| *count).into()),
+        waits: Numbers(waits.to_wire().collect()),
+        holds: Numbers(holds.to_wire().collect()),
+        grants: Numbers(keys.iter().map(|(_, grants)| *grants).collect()),
+        texts: Texts(names.chain(overlaps.into_iter().flat_map(encode_overlap)).collect()),
+    }
 }
 
 fn encode_overlap(Overlap { key, at_ms, late_ms, holders: [late, other] }: Overlap) -> [Vec<u8>; TEXTS_PER_OVERLAP] {
-    let times = encode_numbers([at_ms, late_ms]);
+    let times = Numbers(vec![at_ms, late_ms]).to_text();
     [key.to_vec(), times, late.0, late.1.as_bytes().to_vec(), other.0, other.1.as_bytes().to_vec()]
 }
 
 fn decode_overlap(
-    &[key, times, owner, client, other_owner, other_client]: &[&[u8]; TEXTS_PER_OVERLAP],
+    [key, times, owner, client, other_owner, other_client]: &[Vec<u8>; TEXTS_PER_OVERLAP],
 ) -> Option<Overlap> {
-    let [at_ms, late_ms, ..] = decode_numbers(times)?[..] else { return None };
+    let [at_ms, late_ms, ..] = Numbers::parse(times)?.0[..] else { return None };
     let holders = [(owner, client), (other_owner, other_client)];
-    let holders = holders.map(|(owner, client)| (owner.to_vec(), ClientLabel::from_bytes(client)));
-    Some(Overlap { key: key.into(), at_ms, late_ms, holders })
+    let holders = holders.map(|(owner, client)| (owner.clone(), ClientLabel::from_bytes(client)));
+    Some(Overlap { key: key[..].into(), at_ms, late_ms, holders })
 }
 
-fn decode(db: Db, fields: &[Vec<u8>]) -> Option<FamilyTotals> {
-    let [pattern, counts, waits, holds, grants, lengths, texts] = fields else { return None };
-    let (waits, holds) = (Durations::from_wire(decode_numbers(waits)?), Durations::from_wire(decode_numbers(holds)?));
-    let mut family = FamilyTotals { db, pattern: pattern.clone(), waits, holds, ..FamilyTotals::default() };
-    family.counts.fields_mut().into_iter().zip(decode_numbers(counts)?).for_each(|(field, count)| *field = count);
-    let mut rest = &texts[..];
-    let split = |length| rest.split_off(..usize::try_from(length).ok()?);
-    let texts: Vec<&[u8]> = decode_numbers(lengths)?.into_iter().map(split).collect::<Option<_>>()?;
-    family.keys = texts.iter().map(|name| (*name).into()).zip(decode_numbers(grants)?).collect();
-    family.overlaps = texts[family.keys.len()..].as_chunks().0.iter().filter_map(decode_overlap).collect();
-    Some(family)
+fn from_response(
+    db: Db,
+    FamilyProfile { pattern, counts, waits, holds, grants, texts }: FamilyProfile,
+) -> FamilyTotals {
+    let waits = Durations::from_wire(waits.0);
+    let holds = Durations::from_wire(holds.0);
+    let mut family = FamilyTotals { db, pattern, waits, holds, ..FamilyTotals::default() };
+    family.counts.fields_mut().into_iter().zip(counts.0).for_each(|(field, count)| *field = count);
+    family.keys = texts.0.iter().map(|name| name[..].into()).zip(grants.0).collect();
+    family.overlaps = texts.0[family.keys.len()..].as_chunks().0.iter().filter_map(decode_overlap).collect();
+    family
 }

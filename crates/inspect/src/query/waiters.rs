@@ -16,9 +16,8 @@ use lockgate_locks::queue_driver::QueueDriver;
 use lockgate_locks::wait_queues::WaitQueues;
 use lockgate_node::Node;
 use lockgate_node::error::LockError;
-use lockgate_node::peers::{
-    RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, RpcResponses, encode_number, parse_number, take_up_to_bytes,
-};
+use lockgate_node::peers::response::{ListedWaiter, WaiterList};
+use lockgate_node::peers::{OrEmpty, RPC_RESPONSE_BYTES_MAX, Rows, RpcResponses, query, take_up_to_bytes};
 use lockgate_node::reply::{CallResult, LockReply, array, bulk, integer};
 use lockgate_store::StoreError;
 
@@ -29,8 +28,6 @@ use lockgate_upstream::call::caller::LinkCaller;
 
 /// Most waiters or queues in one RPC response.
 pub const RPC_LIST_ENTRIES_MAX: usize = 10_000;
-/// RPC fields per waiter: rank, owner, priority, time waited, time left, META.
-const RPC_FIELDS_PER_WAITER: usize = 6;
 
 /// Finds, lists, cancels and promotes the waiters of one key.
 pub struct WaiterCommands {
@@ -48,13 +45,13 @@ impl WaiterCommands {
         if self.is_current_holder(&ctx.client_link, &key, &owner).await? {
             return Ok(LockReply::Integer(0));
         }
-        let mut rank = self.local_rank(&key, owner.as_bytes());
+        let mut rank = self.local_waiters.rank_of(&key, owner.as_bytes());
         let mut silent = Vec::new();
         if rank.is_none() {
             let responses = self
                 .node
                 .rpc
-                .query_all(RpcRequest::RankOfWaiter { key: key.clone(), owner: owner.as_bytes().to_vec() })
+                .query_all(query::RankOfWaiter { key: key.clone(), owner: owner.as_bytes().to_vec() })
                 .await;
             rank = best_waiter_rank(&responses);
             silent = responses.silent_peers;
@@ -83,12 +80,9 @@ impl WaiterCommands {
         self.reader.read_lock(&ctx.client_link, &key, LockAccess::Update).await?;
         let mut was_waiting = self.cancel_local_waiter(&key, owner.as_bytes(), || ctx.service_link.clone());
         // The owner may also be waiting on another node.
-        let responses = self
-            .node
-            .rpc
-            .query_all(RpcRequest::CancelWaiter { key: key.clone(), owner: owner.as_bytes().to_vec() })
-            .await;
-        was_waiting |= responses.received.iter().any(|(_, args)| args.first().is_some_and(|arg| arg == b"1"));
+        let responses =
+            self.node.rpc.query_all(query::CancelWaiter { key: key.clone(), owner: owner.as_bytes().to_vec() }).await;
+        was_waiting |= responses.values().any(|was_cancelled| *was_cancelled);
         match responses.silent_peers.first() {
             Some(node) if !was_waiting => {
                 Err(LockError::PeerSilent { node: node.clone(), effect: "the call was cancelled" })
@@ -107,7 +101,7 @@ impl WaiterCommands {
     ) -> CallResult {
         self.reader.read_lock(&ctx.client_link, &key, LockAccess::Update).await?;
         let mut rank = self.promote_local_waiter(&key, owner.as_bytes(), level, || ctx.service_link.clone());
-        let request = RpcRequest::PromoteWaiter { key: key.clone(), owner: owner.as_bytes().to_vec(), level };
+        let request = query::PromoteWaiter { key: key.clone(), owner: owner.as_bytes().to_vec(), level };
         let responses = self.node.rpc.query_all(request).await;
         rank = [rank, best_waiter_rank(&responses)].into_iter().flatten().min();
         match (rank, responses.silent_peers.first()) {
@@ -123,20 +117,15 @@ impl WaiterCommands {
         let count = count.map_or(usize::MAX, |count| usize::try_from(count).unwrap_or(usize::MAX));
         let me = &self.node.membership.local_node().id;
         let mut listed: Vec<_> =
-            self.local_waiters(&key, count).into_iter().map(|waiter| (waiter, me.clone())).collect();
-        let request = RpcRequest::ListWaiters { key: key.clone(), max: count };
-        let clients = self.node.rpc.query_all(RpcRequest::ListWaiterClients { key: key.clone(), max: count });
+            self.local_waiters.list(&key, count).into_iter().map(|waiter| (waiter, me.clone())).collect();
+        let request = query::ListWaiters { key: key.clone(), max: count };
+        let clients = self.node.rpc.query_all(query::ListWaiterClients { key: key.clone(), max: count });
         let (RpcResponses { received, mut silent_peers }, clients) =
             join(self.node.rpc.query_all(request), clients).await;
         let mut last_known_rank: Option<WaiterRank> = None;
-        for (node, args) in received {
-            let Some((mut waiters, is_truncated)) = decode_waiters(&args) else {
-                silent_peers.push(node);
-                continue;
-            };
-            if let Some((_, clients)) = clients.received.iter().find(|(from, _)| *from == node) {
-                add_clients(&mut waiters, clients);
-            }
+        for (node, WaiterList { is_truncated, waiters }) in received {
+            let clients = clients.received.iter().filter(|(from, _)| *from == node).flat_map(|(_, rows)| &rows.0);
+            let waiters = with_clients(waiters, &clients.cloned().collect());
             if let Some(last) = waiters.last().filter(|_| is_truncated) {
                 last_known_rank = Some(last_known_rank.map_or(last.rank, |end| end.min(last.rank)));
             }
@@ -157,37 +146,9 @@ impl WaiterCommands {
 
     /// The 1-based queue position of the waiter with `rank`, counting the waiters on all nodes except the `silent` ones.
     async fn position_across_nodes(&self, key: &LockKey, rank: WaiterRank, silent: &[Arc<str>]) -> u64 {
-        let local = self.local_waiters_ahead(key, rank);
-        let request = RpcRequest::CountWaitersAhead { key: key.clone(), rank };
-        1 + local + self.node.rpc.query_all_except(request, silent).await.sum_counts()
-    }
-
-    pub fn local_rank(&self, key: &LockKey, owner: &[u8]) -> Option<WaiterRank> {
-        let poller = || self.local_waiters.unqueued_pollers(key).into_iter().find(|poller| *poller.owner == *owner);
-        self.queued_rank(key, owner).or_else(|| poller().map(|poller| poller.rank))
-    }
-
-    fn queued_rank(&self, key: &LockKey, owner: &[u8]) -> Option<WaiterRank> {
-        self.wait_queues.read_queue(key, |queue| queue.rank_of(owner)).flatten()
-    }
-
-    pub fn local_waiters_ahead(&self, key: &LockKey, rank: WaiterRank) -> u64 {
-        let pollers = self.local_waiters.unqueued_pollers(key).iter().filter(|poller| poller.rank < rank).count();
-        (self.wait_queues.read_queue(key, |queue| queue.waiters_ahead_of(rank)).unwrap_or(0) + pollers) as u64
-    }
-
-    fn local_waiters(&self, key: &LockKey, count: usize) -> Vec<Waiter> {
-        let mut waiters = self.local_waiters.unqueued_pollers(key);
-        waiters.extend(self.local_waiters.undetected_waiters(key));
-        // A poller can enter the queue between the two reads.
-        let queued =
-            self.wait_queues.read_queue(key, |queue| queue.waiters(count, self.node.clock.now())).unwrap_or_default();
-        waiters.retain(|poller| queued.iter().all(|waiter| waiter.owner != poller.owner));
-        waiters.extend(queued);
-        waiters.sort_by_key(|waiter| waiter.rank);
-        waiters.truncate(count);
-        waiters.iter_mut().for_each(|waiter| waiter.owner = self.local_waiters.shown_owner(key, waiter));
-        waiters
+        let local = self.local_waiters.count_ahead_of(key, rank);
+        let request = query::CountWaitersAhead { key: key.clone(), rank };
+        1 + local + self.node.rpc.query_all_except(request, silent).await.values().sum::<u64>()
     }
 
     /// Cancels the owner's wait on this node, and returns whether there was one. Calls `service` for an upstream link only if there was.
@@ -211,22 +172,24 @@ impl WaiterCommands {
         level: PriorityLevel,
         service: impl FnOnce() -> LinkCaller,
     ) -> Option<WaiterRank> {
-        self.queued_rank(key, owner)?;
+        self.local_waiters.queued_rank(key, owner)?;
         self.queue_driver.apply_event(key, Event::Promote { owner: owner.into(), level }, &service());
-        self.local_rank(key, owner)
+        self.local_waiters.rank_of(key, owner)
     }
 
-    pub fn encode_local_waiters(&self, key: &LockKey, max: usize) -> RpcArgs {
-        encode_waiters(&self.local_waiters(key, max.min(RPC_LIST_ENTRIES_MAX)), max)
+    pub fn waiters_for_peer(&self, key: &LockKey, max: usize) -> WaiterList {
+        fit_into_response(&self.local_waiters.list(key, max.min(RPC_LIST_ENTRIES_MAX)), max)
     }
 
-    pub fn encode_local_clients(&self, key: &LockKey, max: usize) -> RpcArgs {
-        encode_clients(&self.local_waiters(key, max.min(RPC_LIST_ENTRIES_MAX)))
+    pub fn clients_for_peer(&self, key: &LockKey, max: usize) -> Rows<(WaiterRank, ClientLabel)> {
+        let waiters = self.local_waiters.list(key, max.min(RPC_LIST_ENTRIES_MAX));
+        let clients = waiters.into_iter().filter_map(|waiter| Some((waiter.rank, waiter.client?)));
+        Rows(take_up_to_bytes(clients, RPC_RESPONSE_BYTES_MAX, |(_, client)| client.as_bytes().len()).collect())
     }
 }
 
-fn best_waiter_rank(responses: &RpcResponses) -> Option<WaiterRank> {
-    responses.received.iter().filter_map(|(_, args)| WaiterRank::parse(args.first()?)).min()
+fn best_waiter_rank(responses: &RpcResponses<Option<WaiterRank>>) -> Option<WaiterRank> {
+    responses.values().flatten().min().copied()
 }
 
 /// The `LOCK.QUEUE` entry for a waiter, or for a silent node.
@@ -246,57 +209,36 @@ fn waiter_reply(waiter: Option<&Waiter>, node: &str) -> LockReply {
     ])
 }
 
-/// Encodes a flag for whether the size limits truncated the list, followed by the waiters.
-fn encode_waiters(waiters: &[Waiter], count: usize) -> RpcArgs {
-    let mut args = vec![Vec::new()];
-    let mut bytes = 0;
-    for waiter in waiters {
-        bytes += waiter.owner.len() + waiter.meta.len();
-        if bytes > RPC_RESPONSE_BYTES_MAX && args.len() > 1 {
-            break;
-        }
-        let left = waiter.remaining_wait_ms.map(encode_number).unwrap_or_default();
-        let rank = waiter.rank.encode().into_bytes();
-        let level = encode_number(waiter.priority.number());
-        args.extend([rank, waiter.owner.to_vec(), level, encode_number(waiter.waited_ms), left, waiter.meta.to_vec()]);
+/// As many of `waiters` as the size limit allows, and at least the first. The peer has asked for `count`.
+fn fit_into_response(waiters: &[Waiter], count: usize) -> WaiterList {
+    let size = |waiter: &&Waiter| waiter.owner.len() + waiter.meta.len();
+    let listed = take_up_to_bytes(waiters, RPC_RESPONSE_BYTES_MAX, size).count().max(1);
+    let to_listed = |waiter: &Waiter| ListedWaiter {
+        rank: waiter.rank,
+        owner: waiter.owner.clone(),
+        priority: waiter.priority,
+        waited_ms: waiter.waited_ms,
+        remaining_wait_ms: OrEmpty(waiter.remaining_wait_ms),
+        meta: waiter.meta.clone(),
+    };
+    WaiterList {
+        is_truncated: listed < waiters.len() || (waiters.len() == RPC_LIST_ENTRIES_MAX && count > RPC_LIST_ENTRIES_MAX),
+        waiters: waiters.iter().take(listed).map(to_listed).collect(),
     }
-    let listed = args.len() / RPC_FIELDS_PER_WAITER;
-    let is_truncated =
-        listed < waiters.len() || (waiters.len() == RPC_LIST_ENTRIES_MAX && count > RPC_LIST_ENTRIES_MAX);
-    args[0] = encode_number(u8::from(is_truncated));
-    args
-}
-
-fn encode_clients(waiters: &[Waiter]) -> RpcArgs {
-    let clients = waiters.iter().filter_map(|waiter| Some((waiter.rank, waiter.client.as_ref()?.as_bytes())));
-    let clients = take_up_to_bytes(clients, RPC_RESPONSE_BYTES_MAX, |(_, client)| client.len());
-    clients.flat_map(|(rank, client)| [rank.encode().into_bytes(), client.to_vec()]).collect()
 }
 
 /// Gives each waiter the client that its node has sent for its rank.
-fn add_clients(waiters: &mut [Waiter], args: &[Vec<u8>]) {
-    let clients: BTreeMap<_, _> =
-        args.as_chunks::<2>().0.iter().filter_map(|pair| Some((WaiterRank::parse(&pair[0])?, &pair[1]))).collect();
-    for waiter in waiters {
-        waiter.client = clients.get(&waiter.rank).map(|client| ClientLabel::from_bytes(client));
-    }
-}
-
-fn decode_waiters(args: &[Vec<u8>]) -> Option<(Vec<Waiter>, bool)> {
-    let (is_truncated, waiters) = args.split_first()?;
-    let read = |args: &[Vec<u8>]| {
-        let [rank, owner, level, waited, left, meta] = args else { return None };
-        Some(Waiter {
-            rank: WaiterRank::parse(rank)?,
-            owner: owner.as_slice().into(),
-            priority: PriorityLevel::parse(level)?,
-            waited_ms: parse_number(waited)?,
-            remaining_wait_ms: parse_number(left),
-            meta: meta.as_slice().into(),
-            client: None,
-        })
+fn with_clients(waiters: Vec<ListedWaiter>, clients: &BTreeMap<WaiterRank, ClientLabel>) -> Vec<Waiter> {
+    let to_waiter = |listed: ListedWaiter| Waiter {
+        rank: listed.rank,
+        owner: listed.owner,
+        priority: listed.priority,
+        waited_ms: listed.waited_ms,
+        remaining_wait_ms: listed.remaining_wait_ms.0,
+        meta: listed.meta,
+        client: clients.get(&listed.rank).cloned(),
     };
-    Some((waiters.chunks(RPC_FIELDS_PER_WAITER).map(read).collect::<Option<_>>()?, is_truncated == b"1"))
+    waiters.into_iter().map(to_waiter).collect()
 }
 
 #[cfg(test)]
@@ -318,20 +260,23 @@ mod tests {
         }
     }
 
+    /// The waiters that arrive at a peer, and whether the list is truncated.
+    fn round_trip(waiters: &[Waiter], count: usize) -> (Vec<Waiter>, bool) {
+        let list = fit_into_response(waiters, count);
+        (with_clients(list.waiters, &BTreeMap::new()), list.is_truncated)
+    }
+
     #[test]
     fn a_waiter_list_round_trips() {
         let waiters = vec![waiter(1, b"ann"), waiter(2, b""), waiter(3, b"\r\n\xff")];
-        assert_eq!(decode_waiters(&encode_waiters(&waiters, 3)), Some((waiters, false)));
-        assert_eq!(decode_waiters(&encode_waiters(&[], 3)), Some((vec![], false)));
-        assert_eq!(decode_waiters(&[]), None);
-        assert_eq!(decode_waiters(&[b"0".to_vec(), b"odd".to_vec()]), None);
+        assert_eq!(round_trip(&waiters, 3), (waiters, false));
+        assert_eq!(round_trip(&[], 3), (vec![], false));
     }
 
     #[test]
     fn a_list_is_cut_where_more_were_asked_for_than_it_may_hold() {
         let waiters: Vec<Waiter> = (0..RPC_LIST_ENTRIES_MAX).map(|_| waiter(1, b"x")).collect();
-        let is_truncated =
-            |waiters: &[Waiter], count| decode_waiters(&encode_waiters(waiters, count)).expect("it reads back").1;
+        let is_truncated = |waiters: &[Waiter], count| round_trip(waiters, count).1;
         assert!(!is_truncated(&waiters, RPC_LIST_ENTRIES_MAX), "the request was satisfied");
         assert!(is_truncated(&waiters, RPC_LIST_ENTRIES_MAX + 1), "there may be more");
         assert!(!is_truncated(&waiters[1..], RPC_LIST_ENTRIES_MAX + 1), "there are no more");
@@ -341,8 +286,8 @@ mod tests {
     fn a_list_of_long_names_is_cut_and_says_so() {
         let waiters: Vec<Waiter> =
             (1..=3).map(|number| waiter(number, &vec![b'x'; RPC_RESPONSE_BYTES_MAX / 4])).collect();
-        assert_eq!(decode_waiters(&encode_waiters(&waiters, 9)), Some((waiters[..2].to_vec(), true)));
+        assert_eq!(round_trip(&waiters, 9), (waiters[..2].to_vec(), true));
         let giant = [waiter(1, &vec![b'x'; 2 * RPC_RESPONSE_BYTES_MAX])];
-        assert_eq!(decode_waiters(&encode_waiters(&giant, 9)), Some((giant.to_vec(), false)));
+        assert_eq!(round_trip(&giant, 9), (giant.to_vec(), false));
     }
 }

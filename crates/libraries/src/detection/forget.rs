@@ -7,7 +7,7 @@ use lockgate_core::text::escape;
 use lockgate_locks::context::RequestContext;
 use lockgate_node::Node;
 use lockgate_node::error::LockError;
-use lockgate_node::peers::{PeerRpc, RpcRequest};
+use lockgate_node::peers::{PeerRpc, query};
 use lockgate_node::reply::{CallResult, LockReply};
 
 use super::adoption::Adoption;
@@ -32,7 +32,7 @@ impl ForgetCommand<'_> {
         tracing::warn!(%family, db = ctx.db, user = %escape(&*ctx.user), "a detected family of locks is forgotten");
         let now_s = clock.now_unix_ms() / 1000;
         self.forget(&family, now_s);
-        self.rpc.query_all(RpcRequest::ForgetFamily { glob: family.clone(), at_s: now_s }).await;
+        self.rpc.query_all(query::ForgetFamily { glob: family.clone(), at_s: now_s }).await;
         let (announced_count, deadline) = (table.store_announced(), clock.now().plus_ms(STORE_TIMEOUT_MS));
         // Shadow mode writes nothing.
         while settings.lock_keys.global_mode() == Mode::On && table.stored_count() < announced_count {

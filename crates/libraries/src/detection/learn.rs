@@ -7,7 +7,7 @@ use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyProbe, LeaseArg, LibraryProfile, LockScriptShape, ScriptDigest, is_token};
 use lockgate_core::hash::{stable_hash, stable_key_hash};
 use lockgate_node::Node;
-use lockgate_node::peers::{RpcRequest, TokenUse};
+use lockgate_node::peers::{RpcRequest, TokenUse, query};
 use lockgate_telemetry::events::EventClient;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 
@@ -141,10 +141,10 @@ impl LearningCall<'_> {
         match learner.detect_by_token(&used, Some((self.client, self.sent_at))) {
             Some(true) => learner.fair_table.resample_script(name_hash),
             None if is_undetected && !learner.node.membership.is_alone() => {
-                let request = RpcRequest::TokenUsed { used };
+                let request = query::TokenUsed { used };
                 let learner = learner.clone();
                 self.learner.node.tasks.spawn(Box::pin(async move {
-                    if learner.node.rpc.query_all(request).await.sum_counts() > 0 {
+                    if learner.node.rpc.query_all(request).await.values().any(|has_detected| *has_detected) {
                         learner.fair_table.resample_script(name_hash);
                     } else if let Some(holder) = holder {
                         learner.detect_holder(&key, holder);

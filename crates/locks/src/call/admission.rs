@@ -10,8 +10,7 @@ use lockgate_core::locks::wait::Hold;
 use lockgate_core::mode::LockMode;
 use lockgate_node::Node;
 use lockgate_node::error::{ErrorKind, LockError};
-use lockgate_node::peers::RpcRequest;
-use lockgate_node::peers::holds::decode_holds;
+use lockgate_node::peers::query;
 use lockgate_node::reply::CallResult;
 use lockgate_node::settings::{LockSettings, MasterMode, UserLimitGuard};
 use lockgate_resp::commands::lock_args::{LockArgLimits, LockCommand, LockConnectionBinding};
@@ -127,12 +126,12 @@ impl Admission {
         let index = self.holds.by_user();
         let user = &ctx.user;
         let Some((max, usage)) = self.node.settings.user_limits.lock_quota(user) else { return Ok(None) };
-        let responses = self.node.rpc.query_all(RpcRequest::LocksOfUser { user: user.clone() }).await;
-        let remote_holds =
-            responses.received.iter().filter_map(|(_, args)| decode_holds(args.iter().map(Vec::as_slice)));
+        let responses = self.node.rpc.query_all(query::LocksOfUser { user: user.clone() }).await;
         // A lock that is recorded both here and on a peer counts once.
-        let elsewhere: Vec<Hold> = remote_holds
-            .flatten()
+        let elsewhere: Vec<Hold> = responses
+            .received
+            .into_iter()
+            .flat_map(|(_, holds)| holds)
             .filter(|hold| !index.inspect_holds_of(user, |_, is_held| is_held(&hold.key)))
             .collect();
         let reserve = |elsewhere: usize| {

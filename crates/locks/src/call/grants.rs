@@ -9,7 +9,7 @@ use lockgate_core::domain::{LockKey, MonotonicTime, SetNxExpiry};
 use lockgate_core::locks::{Grant, ValueSpec};
 use lockgate_node::Node;
 use lockgate_node::error::{LockError, Unconfirmed, UnconfirmedChange};
-use lockgate_node::peers::{RPC_TIMEOUT, RpcRequest};
+use lockgate_node::peers::{RPC_TIMEOUT, query};
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventClient;
 
@@ -274,7 +274,7 @@ impl GrantRecorder {
         if self.has_unannounced_fence_offset() {
             let fences = self.node.store.fences();
             let ahead_us = fences.failover_offset_us();
-            let request = RpcRequest::FenceOffset { offset_us: ahead_us, max_fence: fences.max_seen_fence() };
+            let request = query::FenceOffset { offset_us: ahead_us, max_fence: fences.max_seen_fence() };
             let announcement = async {
                 // After a failover, a client's link can be back before the watch link.
                 self.node.rpc.wait_until_connected().await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
 use lockgate_node::Node;
-use lockgate_node::peers::RpcRequest;
+use lockgate_node::peers::query;
 use lockgate_store::StoreError;
 use lockgate_upstream::router::Router;
 
@@ -89,7 +89,7 @@ impl Leadership {
             return (before.clone(), before);
         }
         if !self.request_resignation() {
-            self.node.rpc.query_all(RpcRequest::ResignLeadership).await;
+            self.node.rpc.query_all(query::ResignLeadership {}).await;
         }
         let until = self.node.clock.now().plus_ms(self.node.membership.local_node().peer_timeout_ms.saturating_mul(2));
         loop {

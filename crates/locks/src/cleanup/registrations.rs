@@ -8,7 +8,7 @@ use std::time::Duration;
 use lockgate_core::domain::{CallId, Db, LockKey};
 use lockgate_node::Node;
 use lockgate_node::error::LockError;
-use lockgate_node::peers::{RpcRequest, parse_number};
+use lockgate_node::peers::query;
 use lockgate_node::reply::{CallResult, integer};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::StoreError;
@@ -203,8 +203,8 @@ impl DeadNodeCleanup {
             return None;
         }
         let timeout = Duration::from_millis(self.node.membership.local_node().peer_timeout_ms);
-        let answers = self.node.rpc.query_nodes(timeout, peers, &RpcRequest::CountWaiters { key: key.clone() }).await;
-        answers.received.iter().find_map(|(_, args)| parse_number(args.first()?))
+        let answers = self.node.rpc.query_nodes(timeout, peers, query::CountWaiters { key: key.clone() }).await;
+        answers.received.first().map(|(_, count)| *count)
     }
 
     /// `LOCK.CLEANUP`: returns the number of registrations removed.

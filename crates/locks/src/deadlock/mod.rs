@@ -4,7 +4,6 @@
 //! The graph is only a hint, because its holders come from earlier reads of the keys. Before a call is aborted, every wait in the cycle is
 //! verified on its node and every key is read, twice.
 
-mod codec;
 mod search;
 
 pub use search::DeadlockSearch;
@@ -19,7 +18,8 @@ use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{Hold, LockWait, WaitEdge, WaitId, WaitReport};
 use lockgate_node::clock::Clock;
 use lockgate_node::hold_id::HoldId;
-use lockgate_node::peers::{Membership, RpcArgs, encode_number};
+use lockgate_node::peers::Membership;
+use lockgate_node::peers::response::{BlockingWaits, GraphEdge};
 use lockgate_node::settings::LockSettings;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -28,7 +28,6 @@ use crate::holds::Holds;
 use crate::logic::deadlock::wait_graph::WaitGraph;
 use crate::logic::queue::AcquireRequest;
 use crate::wait_queues::WaitQueues;
-use codec::{BlockingWaits, WaitGraphRow, encode_graph_rows};
 
 /// Limit on the calls queued for an immediate deadlock search. The next periodic search covers the rest.
 const PENDING_SEARCHES_MAX: usize = 4096;
@@ -243,12 +242,17 @@ impl DeadlockDetector {
         self.wait_queues.read_queue(&hold.key, |queue| queue.is_undoing_grant_where(predicate)).unwrap_or(false)
     }
 
-    pub fn local_graph_rows(&self) -> Vec<WaitGraphRow> {
+    pub fn local_graph_edges(&self) -> Vec<GraphEdge> {
         let waits: Vec<WaitReport> = self.graph.lock().all_waits().take(REPORTED_WAITS_MAX).collect();
         let now = self.clock.now();
         let edges = waits.into_iter().filter_map(|WaitReport { wait, holder }| {
-            let waited_ms = encode_number(self.priority_and_wait_ms(&wait, now)?.1);
-            Some([wait.display_name.to_vec(), wait.key.name.to_vec(), holder?.display_name().to_vec(), waited_ms])
+            let waited_ms = self.priority_and_wait_ms(&wait, now)?.1;
+            Some(GraphEdge {
+                waiter: wait.display_name.to_vec(),
+                lock_name: wait.key.name.to_vec(),
+                holder: holder?.display_name().to_vec(),
+                waited_ms,
+            })
         });
         edges.collect()
     }
@@ -256,10 +260,6 @@ impl DeadlockDetector {
     /// The rank of this node's best waiter for `key`, and whether that is shared.
     pub fn first_waiter(&self, key: &LockKey) -> Option<(WaiterRank, bool)> {
         self.wait_queues.read_queue(key, |queue| queue.first_waiter()).flatten()
-    }
-
-    pub fn encode_local_graph(&self) -> RpcArgs {
-        encode_graph_rows(self.local_graph_rows())
     }
 }
 

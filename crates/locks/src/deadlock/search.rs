@@ -14,19 +14,18 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use lockgate_core::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
-use lockgate_core::locks::rank::WaiterRank;
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{HeldBy, Hold, LockWait, WaitReport};
 use lockgate_core::mode::{HOLDERS_MAX, LockMode};
 use lockgate_core::value::mode_of;
 use lockgate_node::Node;
 use lockgate_node::error::LockError;
-use lockgate_node::peers::{RPC_TIMEOUT, RpcRequest};
+use lockgate_node::peers::response::{BlockingWaits, count_holds_that_fit};
+use lockgate_node::peers::{RPC_TIMEOUT, query};
 use lockgate_store::HoldSelection;
 use lockgate_upstream::router::Router;
 
 use super::DeadlockDetector;
-use super::codec::{BlockingWaits, count_holds_that_fit, decode_lock_keys};
 use crate::events::{self, EventStream};
 use crate::holds::Holds;
 use crate::logic::deadlock::merged_graph::{DeadlockCycle, DeadlockEdge, MergedWaitGraph};
@@ -198,11 +197,11 @@ impl DeadlockSearch<'_> {
                 if chunk.is_empty() {
                     continue;
                 }
-                let request = RpcRequest::BlockingWaits { holds: chunk.to_vec() };
+                let request = query::BlockingWaits { holds: chunk.to_vec() };
                 let responses = self.node.rpc.query_all_except(request, &silent).await;
                 silent.extend(responses.silent_peers);
-                for (node, args) in responses.received {
-                    merge_node_waits(&mut merged, &node, BlockingWaits::decode(&args));
+                for (node, waits) in responses.received {
+                    merge_node_waits(&mut merged, &node, waits);
                 }
             }
             queried.extend(holds);
@@ -216,11 +215,8 @@ impl DeadlockSearch<'_> {
 
     /// The holders of the shared lock `key`, if its first waiter is not shared. That waiter, and all behind it, then wait for each of them.
     async fn read_awaited_readers(&self, key: &LockKey) -> Vec<HeldBy> {
-        let responses = self.node.rpc.query_all(RpcRequest::FirstWaiter { key: key.clone() }).await;
-        let remote = responses
-            .received
-            .iter()
-            .filter_map(|(_, args)| Some((WaiterRank::parse(args.first()?)?, args.get(1)? == b"1")));
+        let responses = self.node.rpc.query_all(query::FirstWaiter { key: key.clone() }).await;
+        let remote = responses.values().flatten().copied();
         let first = remote.chain(self.wait_queues.read_queue(key, |queue| queue.first_waiter()).flatten()).min();
         if first.is_none_or(|(_, is_shared)| is_shared) {
             return Vec::new();
@@ -270,8 +266,8 @@ impl DeadlockSearch<'_> {
         let victim = cycle.victim(policy, count)?;
         let call = victim.id.call;
         if victim.id.node != self.node.membership.local_node().id {
-            let request = RpcRequest::VerifyVictim { call };
-            self.node.rpc.query_nodes(RPC_TIMEOUT, vec![victim.id.node.clone()], &request).await;
+            let request = query::VerifyVictim { call };
+            self.node.rpc.query_nodes(RPC_TIMEOUT, vec![victim.id.node.clone()], request).await;
             return None;
         }
         let event = Event::Abort { call, error: LockError::Deadlock(cycle.describe(&victim.id)).to_string().into() };
@@ -295,13 +291,13 @@ impl DeadlockSearch<'_> {
         let mut locks = FastMap::default();
         for owner in cycle.edges().iter().filter_map(|step| step.wait.owner.as_ref()) {
             let mut keys: FastSet<LockKey> = self.deadlocks.keys_held_by(owner).into_iter().collect();
-            let responses = rpc.query_all(RpcRequest::LocksOfOwner { owner: owner.clone() }).await;
+            let responses = rpc.query_all(query::LocksOfOwner { owner: owner.clone() }).await;
             let reachable = rpc.split_by_reachability(&[]).0;
             let is_incomplete = responses.silent_peers.iter().any(|node| reachable.contains(node));
             if is_incomplete {
                 return None;
             }
-            keys.extend(responses.received.iter().flat_map(|(_, args)| decode_lock_keys(args)));
+            keys.extend(responses.values().flatten().cloned());
             // The owner also holds the keys that others in the cycle wait for.
             let awaited = cycle.edges().iter().filter(|step| step.holder.display_name() == owner.as_bytes());
             keys.extend(awaited.map(DeadlockEdge::hold_key));

@@ -3,7 +3,7 @@
 use lockgate_core::text::escape;
 use lockgate_node::Node;
 use lockgate_node::error::LockError;
-use lockgate_node::peers::RpcRequest;
+use lockgate_node::peers::query;
 use lockgate_node::reply::{CallResult, LockReply};
 use lockgate_resp::commands::lock_args::FreezeArgs;
 use lockgate_store::freezes::Freeze;
@@ -56,7 +56,7 @@ impl FreezeCommands<'_> {
             reason,
             user,
         });
-        self.node.rpc.query_all(RpcRequest::Freezes { change: Some(change.encode()) }).await;
+        self.node.rpc.query_all(query::Freezes { change: Some(change.encode()) }).await;
         self.node.store.freezes().request_sync().await.map_err(|error| LockError::FreezeNotStored(error.to_string()))
     }
 }

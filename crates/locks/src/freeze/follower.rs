@@ -5,7 +5,7 @@
 use std::rc::Rc;
 
 use lockgate_node::Node;
-use lockgate_node::peers::{RpcOrigin, RpcRequest};
+use lockgate_node::peers::{RpcOrigin, RpcRequest, query};
 use lockgate_store::Store;
 use lockgate_store::freezes::{Freeze, FreezeSet};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
@@ -67,7 +67,7 @@ pub fn on_peer_freezes(store: &Store, change: Option<&[u8]>, origin: &RpcOrigin<
     let freezes = store.freezes();
     if let Some(change) = change {
         freezes.merge(&FreezeSet::decode(change));
-        origin.acknowledge();
+        origin.respond::<query::Freezes>(());
     }
     // A node with freezes syncs periodically anyway.
     if change.is_some() || freezes.active().is_empty() {

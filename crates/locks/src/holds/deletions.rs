@@ -9,7 +9,8 @@ use lockgate_core::group::is_group_marker;
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_node::Node;
 use lockgate_node::hold_id::HoldId;
-use lockgate_node::peers::{RpcArgs, RpcRequest, encode_number, parse_number};
+use lockgate_node::peers::query;
+use lockgate_node::peers::response::EndedGrant;
 use lockgate_telemetry::events::EventClient;
 
 use super::lifecycle::Holds;
@@ -17,7 +18,7 @@ use super::record::HoldRecord;
 use crate::events::{EndCause, Ended, HoldChange};
 use crate::value::parse_fence;
 
-/// How long a [`RpcRequest::HoldEnded`] is assumed to take at most.
+/// How long a [`query::HoldEnded`] is assumed to take at most.
 const MESSAGE_DELAY_MAX_MS: u64 = 200;
 
 /// Which hold of a key has ended.
@@ -122,12 +123,12 @@ impl Deletions {
         let [hold_number, present_number] = [hold, present].map(|id| id.map_or(0, |id| id.0));
         let sent_ago_us = self.node.clock.now().micros_since(*sent_at);
         let request =
-            RpcRequest::HoldEnded { key: key.clone(), sent_ago_us, hold: hold_number, present_hold: present_number };
-        let responses = self.node.rpc.query_all(request).await.received;
-        let granted = responses.iter().find_map(|(_, fields)| Some((parse_number(fields.first()?)?, fields.get(1)?)));
+            query::HoldEnded { key: key.clone(), sent_ago_us, hold: hold_number, present_hold: present_number };
+        let responses = self.node.rpc.query_all(request).await;
+        let granted = responses.values().flatten().next();
         let is_lock = |value: &Arc<[u8]>| scope.is_lock(KeyContent::String { value, has_known_holder: false });
         let (held_us, owner) = match (granted, deletion.owner()) {
-            (Some((held_us, tracked_owner)), owner) => (Some(held_us), owner.unwrap_or(tracked_owner)),
+            (Some(grant), owner) => (Some(grant.held_us), owner.unwrap_or(&grant.owner)),
             // Its node is gone. A key that is no lock by itself may have been data.
             (None, Some(owner)) if value.as_ref().is_some_and(is_lock) => (None, owner),
             _ => return,
@@ -135,14 +136,17 @@ impl Deletions {
         self.holds.apply(key, deletion.to_change(EndCause::DeletedForeign { held_us }, owner, hold), *sent_at);
     }
 
-    pub fn end_hold_for_peer(&self, key: &LockKey, sent_ago_us: u64, hold: u64, present_hold: u64) -> RpcArgs {
+    pub fn end_hold_for_peer(
+        &self,
+        key: &LockKey,
+        sent_ago_us: u64,
+        hold: u64,
+        present_hold: u64,
+    ) -> Option<EndedGrant> {
         let latest = MonotonicTime(self.node.clock.now().0.saturating_sub(sent_ago_us));
         let earliest = MonotonicTime(latest.0.saturating_sub(MESSAGE_DELAY_MAX_MS * 1000));
         let [id, present] = [hold, present_hold].map(HoldId::from_number);
-        let Some(hold) = self.take(key, id.map_or(EndedHold::Except(present), EndedHold::Known), earliest, latest)
-        else {
-            return RpcArgs::new();
-        };
+        let hold = self.take(key, id.map_or(EndedHold::Except(present), EndedHold::Known), earliest, latest)?;
         let owner = self.tracked_owner(key, hold.id).unwrap_or_default();
         let ended = Ended {
             cause: EndCause::DeletedThroughPeer,
@@ -152,7 +156,7 @@ impl Deletions {
             client: None,
         };
         self.holds.apply(key, HoldChange::Ended(ended), latest);
-        vec![encode_number(latest.micros_since(hold.granted_at())), owner.to_vec()]
+        Some(EndedGrant { held_us: latest.micros_since(hold.granted_at()), owner: owner.to_vec() })
     }
 
     /// Takes the hold out of the table, so that only one command can have ended it. The command was sent between the two times.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use lockgate_core::domain::{FastMap, LockKey, MonotonicTime};
 use lockgate_core::locks::rank::QueuePosition;
-use lockgate_node::peers::{PeerRpc, RpcRequest, WaiterPosition};
+use lockgate_node::peers::{PeerRpc, WaiterPosition, query};
 use parking_lot::Mutex;
 
 /// A node sends at most this many queue positions to its peers, and stores at most this many from them.
@@ -52,7 +52,7 @@ impl InheritedQueuePositions {
 pub async fn send_queue_positions(rpc: &PeerRpc, mut waiters: Vec<WaiterPosition>) {
     waiters.truncate(INHERITED_POSITIONS_MAX);
     if !waiters.is_empty() {
-        rpc.query_all(RpcRequest::InheritPositions { waiters }).await;
+        rpc.query_all(query::InheritPositions { waiters }).await;
     }
 }
 

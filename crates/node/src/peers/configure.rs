@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lockgate_telemetry::events::{AuditEvent, EventClient, EventHub};
 
-use super::request::RpcRequest;
+use super::request::query;
 use super::rpc::PeerRpc;
 use crate::clock::Clock;
 
@@ -45,11 +45,11 @@ impl PeerConfigSync {
         if reachable.is_empty() && unreachable.is_empty() {
             return Vec::new();
         }
-        let request = RpcRequest::SetConfig { pairs: pairs.to_vec() };
-        let responses = self.rpc.query_nodes(CONFIG_RPC_TIMEOUT, reachable, &request).await;
-        let refused = responses.received.into_iter().filter_map(|(node, args)| match args.first() {
+        let request = query::SetConfig { pairs: pairs.to_vec() };
+        let responses = self.rpc.query_nodes(CONFIG_RPC_TIMEOUT, reachable, request).await;
+        let refused = responses.received.into_iter().filter_map(|(node, status)| match status {
             Some(status) if status == OK_RESPONSE => None,
-            Some(why) => Some((node, String::from_utf8_lossy(why).into_owned())),
+            Some(why) => Some((node, String::from_utf8_lossy(&why).into_owned())),
             None => Some((node, "it has no configuration to change".to_owned())),
         });
         let silent = responses.silent_peers.into_iter().chain(unreachable).map(|node| (node, "no reply".to_owned()));

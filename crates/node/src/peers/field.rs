@@ -3,9 +3,11 @@
 use std::str::FromStr;
 use std::sync::Arc;
 
+use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::{CallId, LockKey, OwnerId, PriorityLevel};
 use lockgate_core::fair::{LockScriptShape, ScriptDigest};
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
+use lockgate_core::recovery::SlotSet;
 use lockgate_resp::protocol::args::encode_command;
 
 /// The arguments of a request, or the fields of a response.
@@ -22,6 +24,12 @@ pub trait Field: Sized {
 
     /// Returns `None` if an argument is missing or malformed.
     fn decode(args: &mut Args<'_>) -> Option<Self>;
+
+    fn to_args(&self) -> RpcArgs {
+        let mut args = RpcArgs::new();
+        self.encode(&mut args);
+        args
+    }
 }
 
 pub fn parse_number<T: FromStr>(text: &[u8]) -> Option<T> {
@@ -69,6 +77,34 @@ single_arguments! {
     OwnerId: |owner| owner.as_bytes().to_vec(), OwnerId::new;
     PriorityLevel: |level| encode_number(level.number()), PriorityLevel::parse;
     WaiterRank: |rank| WaiterRank::encode(rank).into_bytes(), WaiterRank::parse;
+    ClientLabel: |client| client.as_bytes().to_vec(), |arg| Some(ClientLabel::from_bytes(arg));
+    SlotSet: |slots| slots.to_string().into_bytes(), |arg| SlotSet::parse(str::from_utf8(arg).ok()?);
+    Numbers: Numbers::to_text, Numbers::parse;
+}
+
+/// Numbers in one argument, with spaces between them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Numbers(pub Vec<u64>);
+
+impl Numbers {
+    pub fn to_text(&self) -> Vec<u8> {
+        self.0.iter().map(u64::to_string).collect::<Vec<_>>().join(" ").into_bytes()
+    }
+
+    pub fn parse(text: &[u8]) -> Option<Numbers> {
+        str::from_utf8(text).ok()?.split_whitespace().map(|word| word.parse().ok()).collect::<Option<_>>().map(Numbers)
+    }
+}
+
+/// The response that only says that a request has been handled.
+impl Field for () {
+    const WIDTH: usize = 0;
+
+    fn encode(&self, _: &mut RpcArgs) {}
+
+    fn decode(_: &mut Args<'_>) -> Option<Self> {
+        Some(())
+    }
 }
 
 /// Declares structs whose fields are written one after another.
@@ -152,6 +188,21 @@ impl<T: Field> Field for Vec<T> {
 
     fn decode(args: &mut Args<'_>) -> Option<Self> {
         std::iter::from_fn(|| (args.len() > 0).then(|| T::decode(args))).collect()
+    }
+}
+
+/// A list that has all the remaining arguments, and skips a row that is malformed. So a later version can add a new kind of row.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rows<T>(pub Vec<T>);
+
+impl<T: Field> Field for Rows<T> {
+    fn encode(&self, args: &mut RpcArgs) {
+        self.0.encode(args);
+    }
+
+    fn decode(args: &mut Args<'_>) -> Option<Self> {
+        let rows = std::mem::take(args).as_slice().chunks_exact(T::WIDTH);
+        Some(Rows(rows.filter_map(|row| T::decode(&mut row.iter())).collect()))
     }
 }
 

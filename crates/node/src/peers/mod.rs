@@ -4,11 +4,12 @@ mod configure;
 mod crashed_nodes;
 mod directory;
 mod field;
-pub mod holds;
+mod holds;
 mod introductions;
 mod membership;
 mod presence;
 mod request;
+pub mod response;
 mod roster;
 mod rpc;
 mod short_message;
@@ -17,13 +18,13 @@ mod wire;
 
 pub use configure::PeerConfigSync;
 pub use directory::{DirectoryEntry, DiscoveryClients, DiscoveryState};
-pub use field::{OrEmpty, RpcArgs, encode_number, parse_number};
+pub use field::{Field, Numbers, OrEmpty, Rows, parse_number};
 pub use introductions::PendingIntroductions;
 pub use membership::Membership;
 pub use presence::{DATA_FORMAT_VERSION, LocalNode, NodeStatus, Peer, PeerIntroduction};
 pub use request::{
-    HistorySearch, HoldNotice, ListVersion, LockReading, Poller, PollerReport, ReleaseNotice, RpcRequest, StoredLists,
-    TokenUse, WaitNotice, WaiterPosition, WantsResponse,
+    HistorySearch, HoldNotice, ListVersion, LockReading, Poller, PollerReport, Query, ReleaseNotice, RpcRequest,
+    StoredLists, TokenUse, WaitNotice, WaiterPosition, WantsResponse, query,
 };
 pub use roster::{NodeMessageAction, run_name};
 pub use rpc::{PeerRpc, PeerRpcHandler, RPC_TIMEOUT, RpcOrigin, RpcResponses};

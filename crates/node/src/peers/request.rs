@@ -1,4 +1,4 @@
-//! Every request that a node sends to another.
+//! Every request that a node sends to another, and the type of its response.
 //!
 //! On the wire a request is a method, a database, a key name and arguments. A field in brackets is sent as the database and the name, which
 //! are otherwise 0 and empty. The other fields are the arguments, in their order. Further arguments are ignored, so a later version may add
@@ -6,22 +6,61 @@
 
 use std::sync::Arc;
 
+use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::{CallId, Db, LockKey, OwnerId, PriorityLevel};
 use lockgate_core::fair::{LockScriptShape, ScriptDigest};
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::wait::Hold;
-use lockgate_core::recovery::LeaseCopy;
+use lockgate_core::recovery::{LeaseCopy, SlotSet};
 
-use super::field::{Args, Field, OrEmpty, RpcArgs, encode_number, parse_number, records};
+use super::field::{Args, Field, OrEmpty, Rows, RpcArgs, encode_number, parse_number, records};
 use super::holds::{decode_holds, encode_holds};
+use super::response;
+
+/// A request that is answered. Each has a struct in [`query`], with the name and the fields of its variant of [`RpcRequest`].
+pub trait Query: Into<RpcRequest> {
+    type Response: Field;
+}
+
+/// Declares the [`Query`] for a request, unless that has no response.
+macro_rules! declare_query {
+    ($(#[$doc:meta])* $variant:ident { $($field:ident: $type:ty,)* }) => {};
+    ($(#[$doc:meta])* $variant:ident { $($field:ident: $type:ty,)* } -> $response:ty) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone)]
+        pub struct $variant {
+            $(pub $field: $type,)*
+        }
+
+        impl From<$variant> for RpcRequest {
+            fn from($variant { $($field,)* }: $variant) -> Self {
+                RpcRequest::$variant { $($field,)* }
+            }
+        }
+
+        impl Query for $variant {
+            type Response = $response;
+        }
+    };
+}
 
 /// Declares [`RpcRequest`] with its encoder and decoder. If two variants have the same method, the first that decodes is taken.
 macro_rules! requests {
     ($(
         $(#[$doc:meta])*
-        $method:literal => $variant:ident $({ $([$subject:ident: $subject_type:ty])? $($field:ident: $type:ty),* })?,
+        $method:literal => $variant:ident $({ $([$subject:ident: $subject_type:ty])? $($field:ident: $type:ty),* })?
+            $(-> $response:ty)?,
     )*) => {
-        /// A request is answered unless it is called one-way.
+        /// The requests that are answered.
+        pub mod query {
+            use super::*;
+
+            $(declare_query! {
+                $(#[$doc])* $variant { $($($subject: $subject_type,)? $($field: $type,)*)? } $(-> $response)?
+            })*
+        }
+
+        /// A request as it is received, or sent without waiting for a response.
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum RpcRequest {
             $($(#[$doc])* $variant $({ $($subject: $subject_type,)? $($field: $type),* })?,)*
@@ -59,12 +98,12 @@ macro_rules! requests {
 requests! {
     // Nodes
 
-    /// Asks the leader to resign. The response is 1, or 0 if the peer is not the leader.
-    "cede" => ResignLeadership,
+    /// Asks the leader to resign. The response says whether the peer is the leader.
+    "cede" => ResignLeadership -> bool,
     /// Asks a peer to apply settings, given as names and values. The response is `OK` or the reason for refusing them.
-    "configure" => SetConfig { pairs: Vec<(String, String)> },
-    /// Gives a peer the queue positions of the waiters on a node that stops. The response is empty.
-    "stood" => InheritPositions { waiters: Vec<WaiterPosition> },
+    "configure" => SetConfig { pairs: Vec<(String, String)> } -> Option<Vec<u8>>,
+    /// Gives a peer the queue positions of the waiters on a node that stops.
+    "stood" => InheritPositions { waiters: Vec<WaiterPosition> } -> (),
 
     // Locks
 
@@ -76,16 +115,17 @@ requests! {
     "changed" => LocksChanged { names: Vec<Arc<[u8]>> },
     /// One-way: reports a `LOCK.FORCE`, so that the connection that renews the former owner's lock rechecks it.
     "taken" => ForceReleased { [key: LockKey] owner: OwnerId },
-    /// Announces how far fences lead the clock, and the highest fence. The response is 1, once the peer has adopted both.
-    "fences" => FenceOffset { offset_us: u64, max_fence: u64 },
+    /// Announces how far fences lead the clock, and the highest fence. The peer responds once it has adopted both.
+    "fences" => FenceOffset { offset_us: u64, max_fence: u64 } -> bool,
     /// Asks for the holds that a user has acquired through the peer.
-    "heldby" => LocksOfUser { user: Arc<[u8]> },
-    /// Carries an encoded change, and has an empty response. Without a change it is one-way, and says that the sender has freezes, for a
+    "heldby" => LocksOfUser { user: Arc<[u8]> } -> Vec<Hold>,
+    /// Carries an encoded change. Without a change it is one-way, and says that the sender has freezes, for a
     /// peer that has missed them.
-    "freezes" => Freezes { change: Option<Vec<u8>> },
+    "freezes" => Freezes { change: Option<Vec<u8>> } -> (),
     /// Says that a command through the sender has ended a hold. If `hold` is 0, it is any but `present_hold`. The node that has granted it
-    /// responds with how long it was held, in µs, and its owner if known.
-    "ended" => HoldEnded { [key: LockKey] sent_ago_us: u64, hold: u64, present_hold: u64 },
+    /// responds with what it knows of the hold.
+    "ended" => HoldEnded { [key: LockKey] sent_ago_us: u64, hold: u64, present_hold: u64 }
+        -> Option<response::EndedGrant>,
     /// One-way: commands through the sender have extended or ended these holds, which it has not granted.
     "hold_notices" => HoldNotices { notices: Vec<HoldNotice> },
 
@@ -94,48 +134,48 @@ requests! {
     /// One-way: these clients have last tried through the sender, or their waits have ended.
     "wait_notices" => WaitNotices { notices: Vec<WaitNotice> },
     /// Asks how many of the peer's calls wait for the key.
-    "waiters" => CountWaiters { [key: LockKey] },
+    "waiters" => CountWaiters { [key: LockKey] } -> u64,
     /// Asks for up to `max` keys that have waiters, with their waiter counts, and how many of those are standbys.
-    "queues" => ListQueues { max: usize },
+    "queues" => ListQueues { max: usize } -> Rows<response::QueueCount>,
     /// Asks for up to `max` keys that have waiters, with the longest wait for each in ms.
-    "long_waits" => ListLongestWaits { max: usize },
+    "long_waits" => ListLongestWaits { max: usize } -> Rows<(LockKey, u64)>,
     /// Asks for the rank of an owner's waiter. The response is empty if there is no such waiter.
-    "place" => RankOfWaiter { [key: LockKey] owner: Vec<u8> },
+    "place" => RankOfWaiter { [key: LockKey] owner: Vec<u8> } -> Option<WaiterRank>,
     /// Asks how many of the peer's waiters are ahead of `rank`.
-    "before" => CountWaitersAhead { [key: LockKey] rank: WaiterRank },
+    "before" => CountWaitersAhead { [key: LockKey] rank: WaiterRank } -> u64,
     /// Asks for the peer's first `max` waiters.
-    "queue" => ListWaiters { [key: LockKey] max: usize },
+    "queue" => ListWaiters { [key: LockKey] max: usize } -> response::WaiterList,
     /// Asks for the rank and the client of the peer's first `max` waiters.
-    "queue_clients" => ListWaiterClients { [key: LockKey] max: usize },
-    /// Cancels an owner's waiter. The response is 1, or 0 if there is no such waiter.
-    "cancel" => CancelWaiter { [key: LockKey] owner: Vec<u8> },
+    "queue_clients" => ListWaiterClients { [key: LockKey] max: usize } -> Rows<(WaiterRank, ClientLabel)>,
+    /// Cancels an owner's waiter. The response says whether there was one.
+    "cancel" => CancelWaiter { [key: LockKey] owner: Vec<u8> } -> bool,
     /// Sets the priority of an owner's waiter. The response is the new rank, or empty if there is no such waiter.
-    "promote" => PromoteWaiter { [key: LockKey] owner: Vec<u8>, level: PriorityLevel },
+    "promote" => PromoteWaiter { [key: LockKey] owner: Vec<u8>, level: PriorityLevel } -> Option<WaiterRank>,
 
     // Deadlocks
 
     /// Asks which of the peer's waiting calls keep these locks from being released.
-    "holds" => BlockingWaits { holds: Vec<Hold> },
-    /// Asks for the keys that an owner may hold. Only its argument tells it from [`Self::KnownLocks`].
-    "locks" => LocksOfOwner { owner: OwnerId },
-    /// Asks a peer to verify that one of its waiting calls is a deadlock victim. The response is 1, or 0 if the call no longer waits.
-    "suspect" => VerifyVictim { call: CallId },
+    "holds" => BlockingWaits { holds: Vec<Hold> } -> response::BlockingWaits,
+    /// Asks for the keys that an owner may hold. Only its argument tells it from [`RpcRequest::KnownLocks`].
+    "locks" => LocksOfOwner { owner: OwnerId } -> Vec<LockKey>,
+    /// Asks a peer to verify that one of its waiting calls is a deadlock victim. The response says whether the call still waits.
+    "suspect" => VerifyVictim { call: CallId } -> bool,
     /// Asks for the rank of the peer's best waiter, and whether that is shared. The response is empty if it has none.
-    "first" => FirstWaiter { [key: LockKey] },
+    "first" => FirstWaiter { [key: LockKey] } -> Option<(WaiterRank, bool)>,
     /// Asks for the edges of the peer's wait-for graph.
-    "waits" => WaitEdges,
+    "waits" => WaitEdges -> Rows<response::GraphEdge>,
     /// Asks for the peer's `max` most recent deadlocks.
-    "deadlocks" => DeadlockHistory { max: usize },
+    "deadlocks" => DeadlockHistory { max: usize } -> Rows<response::PastDeadlock>,
 
     // Libraries' locks
 
     /// One-way: the family with this glob has locks.
     "detected" => FamilyDetected { [glob: LockKey] form: Option<Vec<u8>> },
     /// Says that a call has used a token that the sender has not seen stored. It names nothing, because the key may be data. The response
-    /// is 1 if the peer has detected a lock by it.
-    "token" => TokenUsed { used: TokenUse },
-    /// Makes a peer forget the family with this glob, as of a Unix time. The response is empty.
-    "forget" => ForgetFamily { [glob: LockKey] at_s: u64 },
+    /// says whether the peer has detected a lock by it.
+    "token" => TokenUsed { used: TokenUse } -> bool,
+    /// Makes a peer forget the family with this glob, as of a Unix time.
+    "forget" => ForgetFamily { [glob: LockKey] at_s: u64 } -> (),
     /// One-way: describes a lock script.
     "script" => LockScript { digest: ScriptDigest, shape: LockScriptShape },
     /// One-way: names the sender's first poller of the key.
@@ -147,49 +187,46 @@ requests! {
 
     // Recovery
 
-    /// Says that the sender keeps leases from now on. The response is empty.
-    "keeps" => KeepsLeases,
+    /// Says that the sender keeps leases from now on.
+    "keeps" => KeepsLeases -> (),
     /// One-way: a round has begun on some master.
     "round" => RoundStarted,
     /// One-way: a round for slots has begun, with its roster in this slot.
     "slot_round" => SlotRoundStarted { roster_slot: u16 },
-    /// Asks which slots the peer keeps closed because they may have lost keys. The response has their ranges, or is empty.
-    "suspect_slots" => SuspectSlots,
-    /// Says that a database was flushed or swapped. The response is empty, and is sent when the peer has read its locks again.
-    "reread" => CheckAllLocks,
+    /// Asks which slots the peer keeps closed because they may have lost keys.
+    "suspect_slots" => SuspectSlots -> Option<SlotSet>,
+    /// Says that a database was flushed or swapped. The response is sent when the peer has read its locks again.
+    "reread" => CheckAllLocks -> (),
     /// Asks a peer to take over the lists of a node that stops. The response shows its progress. Malformed lists are `None`, and are refused.
-    "take_over" => TakeOver { lists: Option<StoredLists> },
+    "take_over" => TakeOver { lists: Option<StoredLists> } -> response::Takeover,
     /// Says that a register has changed. The response is sent when the peer has read all registers again, or the sender's entry in that of
     /// `slot`. It has the slots that the peer suspected when it was asked.
-    "grantors" => ReadRegisters { wants_response: WantsResponse, slot: Option<u16> },
-    /// Has the latest records of keys with long leases. The response is 1 once the peer has them, or 0 if it keeps none.
-    "copies" => CopyLeases { is_awaited: bool, copies: Vec<LeaseCopy> },
+    "grantors" => ReadRegisters { wants_response: WantsResponse, slot: Option<u16> } -> Option<SlotSet>,
+    /// Has the latest records of keys with long leases. The response is `true` once the peer has them, or `false` if it keeps none.
+    "copies" => CopyLeases { is_awaited: bool, copies: Vec<LeaseCopy> } -> bool,
 
     // Inspection
 
-    /// Asks what the peer knows about the holders of locks. The response has one group of fields per lock.
-    "holders" => FindHolders { locks: Vec<LockReading> },
-    /// Asks for the peer's locks. The response says for how many ms locks may be held that no node lists, and has the form of the rest and
-    /// then names, the globs of their families, or nothing.
-    "locks" => KnownLocks { [db: Db] },
-    /// Asks for the names of the peer's first `max` locks, in the order of their positions in a list, from `cursor` on. The response has the
-    /// same first field as above, and then `names` and those, or nothing if the peer has too many locks.
-    "lock_names" => ListLockNames { [db: Db] cursor: u64, max: usize },
-    /// Says that the sender stops and leaves no lock that its peers do not know. The response is empty.
-    "leaving" => CleanDeparture { unlisted_for_ms: OrEmpty<u64> },
+    /// Asks what the peer knows about the holders of locks. The response has one entry for each lock, in their order.
+    "holders" => FindHolders { locks: Vec<LockReading> } -> Vec<response::LockKnowledge>,
+    /// Asks for the peer's locks.
+    "locks" => KnownLocks { [db: Db] } -> response::LockInventory,
+    /// Asks for the names of the peer's first `max` locks, in the order of their positions in a list, from `cursor` on.
+    "lock_names" => ListLockNames { [db: Db] cursor: u64, max: usize } -> response::LockInventory,
+    /// Says that the sender stops and leaves no lock that its peers do not know.
+    "leaving" => CleanDeparture { unlisted_for_ms: OrEmpty<u64> } -> (),
     /// Asks for the peer's profile of each family of locks.
-    "profile" => Profile { [db: Db] },
+    "profile" => Profile { [db: Db] } -> Rows<response::FamilyProfile>,
     /// Asks for the peer's latest events of the key, up to a Unix time. From before `since_us`, only those of holds are needed. The response
     /// is empty if the peer keeps no history.
-    "history" => ReadHistory { [key: LockKey] count: u64, until_us: Option<u64>, since_us: Option<u64> },
-    /// Asks for the keys with such events. The response has the Unix time in ms and the name of each. A single field after them is the
-    /// time up to which there can be further keys, or empty if a part of the audit log is missing.
-    "history_keys" => FindHistoryKeys { [key: LockKey] search: HistorySearch },
-    /// Asks a peer to search its audit log. The response has the Unix time in ms back to which the peer has searched, followed by the
-    /// records. It is empty if the peer has no audit log.
-    "history_audit" => SearchAudit { [key: LockKey] search: HistorySearch },
+    "history" => ReadHistory { [key: LockKey] count: u64, until_us: Option<u64>, since_us: Option<u64> }
+        -> Option<response::KeyHistory>,
+    /// Asks for the keys with such events.
+    "history_keys" => FindHistoryKeys { [key: LockKey] search: HistorySearch } -> response::KeyPage,
+    /// Asks a peer to search its audit log. The response is empty if the peer has none.
+    "history_audit" => SearchAudit { [key: LockKey] search: HistorySearch } -> Option<response::AuditRecords>,
     /// Asks whether the peer has seen a lease end that a late call may be about. With `is_token`, the owner is a library's token.
-    "lapsed" => HasLapsed { [key: LockKey] owner: Vec<u8>, is_token: bool },
+    "lapsed" => HasLapsed { [key: LockKey] owner: Vec<u8>, is_token: bool } -> bool,
 }
 
 records! {

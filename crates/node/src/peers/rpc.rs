@@ -10,9 +10,9 @@ use lockgate_upstream::router::Router;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::field::{Field, RpcArgs, parse_number};
+use super::field::{Field, RpcArgs};
 use super::membership::Membership;
-use super::request::RpcRequest;
+use super::request::{Query, RpcRequest};
 use super::wire::encode_rpc_response;
 use crate::clock::Clock;
 
@@ -28,18 +28,39 @@ const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// An unsigned message and its recipient. `None` stands for all peers.
 type OutgoingMessage = (Option<Arc<str>>, Vec<u8>);
 
-#[derive(Debug, Default)]
-pub struct RpcResponses {
+#[derive(Debug)]
+pub struct RpcResponses<T> {
     /// Each responding peer's ID and response.
-    pub received: Vec<(Arc<str>, RpcArgs)>,
-    /// The peers that did not respond in time.
+    pub received: Vec<(Arc<str>, T)>,
+    /// The peers that did not respond in time, or whose response is malformed.
     pub silent_peers: Vec<Arc<str>>,
 }
 
-impl RpcResponses {
-    /// Adds up the responses, each of which is a single number.
-    pub fn sum_counts(&self) -> u64 {
-        self.received.iter().filter_map(|(_, fields)| parse_number::<u64>(fields.first()?)).sum()
+impl<T> Default for RpcResponses<T> {
+    fn default() -> Self {
+        RpcResponses { received: Vec::new(), silent_peers: Vec::new() }
+    }
+}
+
+impl<T> RpcResponses<T> {
+    pub fn values(&self) -> impl Iterator<Item = &T> {
+        self.received.iter().map(|(_, response)| response)
+    }
+}
+
+/// The responses as they have arrived. The code that waits for them is not generic, so that it is compiled once.
+type RawResponses = RpcResponses<RpcArgs>;
+
+impl RawResponses {
+    fn decode<T: Field>(self) -> RpcResponses<T> {
+        let mut decoded = RpcResponses { received: Vec::new(), silent_peers: self.silent_peers };
+        for (node, fields) in self.received {
+            match T::decode(&mut fields.iter()) {
+                Some(response) => decoded.received.push((node, response)),
+                None => decoded.silent_peers.push(node),
+            }
+        }
+        decoded
     }
 }
 
@@ -49,7 +70,7 @@ pub struct PeerRpc {
     membership: Arc<Membership>,
     outbox: Mutex<VecDeque<OutgoingMessage>>,
     /// For each request ID: the responses received so far, and a `Notify` that wakes the caller after the last response.
-    pending_requests: Mutex<HashMap<u64, (RpcResponses, Arc<Notify>)>>,
+    pending_requests: Mutex<HashMap<u64, (RawResponses, Arc<Notify>)>>,
     pub message_queued: Notify,
     last_request_id: AtomicU64,
 }
@@ -81,25 +102,34 @@ impl PeerRpc {
         }
     }
 
-    /// Sends `request` to all peers. Unreachable or incompatible peers are reported as silent.
-    pub async fn query_all(&self, request: RpcRequest) -> RpcResponses {
-        self.query_all_except(request, &[]).await
+    /// Sends `query` to all peers. Unreachable or incompatible peers are reported as silent.
+    pub async fn query_all<Q: Query>(&self, query: Q) -> RpcResponses<Q::Response> {
+        self.ask_all(RPC_TIMEOUT, query.into(), &[]).await.decode()
     }
 
     /// Like [`Self::query_all`], but skips the peers in `except`.
-    pub async fn query_all_except(&self, request: RpcRequest, except: &[Arc<str>]) -> RpcResponses {
-        self.query_all_within(RPC_TIMEOUT, request, except).await
+    pub async fn query_all_except<Q: Query>(&self, query: Q, except: &[Arc<str>]) -> RpcResponses<Q::Response> {
+        self.ask_all(RPC_TIMEOUT, query.into(), except).await.decode()
     }
 
     /// Like [`Self::query_all_except`], with another timeout.
-    pub async fn query_all_within(&self, timeout: Duration, request: RpcRequest, except: &[Arc<str>]) -> RpcResponses {
+    pub async fn query_all_within<Q: Query>(
+        &self,
+        timeout: Duration,
+        query: Q,
+        except: &[Arc<str>],
+    ) -> RpcResponses<Q::Response> {
+        self.ask_all(timeout, query.into(), except).await.decode()
+    }
+
+    async fn ask_all(&self, timeout: Duration, request: RpcRequest, except: &[Arc<str>]) -> RawResponses {
         if self.membership.is_alone() {
             return RpcResponses::default();
         }
         let (reachable, unreachable) = self.split_by_reachability(except);
         let mut responses = match reachable.is_empty() {
             true => RpcResponses::default(),
-            false => self.query_nodes(timeout, reachable, &request).await,
+            false => self.ask(timeout, reachable.iter().cloned().map(Some).collect(), reachable, &request).await,
         };
         responses.silent_peers.extend(unreachable);
         responses
@@ -130,29 +160,34 @@ impl PeerRpc {
         (names(reachable), names(unreachable))
     }
 
-    /// Sends `request` to `nodes`. Resolves when all have responded, or after `timeout`.
-    pub async fn query_nodes(&self, timeout: Duration, nodes: Vec<Arc<str>>, request: &RpcRequest) -> RpcResponses {
-        self.query(timeout, nodes.iter().cloned().map(Some).collect(), nodes, request).await
+    /// Sends `query` to `nodes`. Resolves when all have responded, or after `timeout`.
+    pub async fn query_nodes<Q: Query>(
+        &self,
+        timeout: Duration,
+        nodes: Vec<Arc<str>>,
+        query: Q,
+    ) -> RpcResponses<Q::Response> {
+        self.ask(timeout, nodes.iter().cloned().map(Some).collect(), nodes, &query.into()).await.decode()
     }
 
-    /// Like [`Self::query_nodes`], but all peers get the request, and share one message.
-    pub async fn query_by_broadcast(
+    /// Like [`Self::query_nodes`], but all peers get the query, and share one message.
+    pub async fn query_by_broadcast<Q: Query>(
         &self,
         timeout: Duration,
         awaited: Vec<Arc<str>>,
-        request: &RpcRequest,
-    ) -> RpcResponses {
+        query: Q,
+    ) -> RpcResponses<Q::Response> {
         let has_one_peer = awaited.len() == 1 && self.membership.roster().peers().len() == 1;
-        self.query(timeout, vec![has_one_peer.then(|| awaited[0].clone())], awaited, request).await
+        self.ask(timeout, vec![has_one_peer.then(|| awaited[0].clone())], awaited, &query.into()).await.decode()
     }
 
-    async fn query(
+    async fn ask(
         &self,
         timeout: Duration,
         recipients: Vec<Option<Arc<str>>>,
         awaited: Vec<Arc<str>>,
         request: &RpcRequest,
-    ) -> RpcResponses {
+    ) -> RawResponses {
         let request_id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
         let notify = Arc::new(Notify::new());
         let all_silent = RpcResponses { received: Vec::new(), silent_peers: awaited };
@@ -182,8 +217,8 @@ impl PeerRpc {
         self.enqueue_message(nodes.into_iter().map(Some), request.encode(request_id));
     }
 
-    pub fn respond(&self, to: &str, request_id: u64, fields: &[Vec<u8>]) {
-        self.enqueue_message([Some(to.into())].into_iter(), encode_rpc_response(request_id, fields));
+    pub fn respond<Q: Query>(&self, to: &str, request_id: u64, response: &Q::Response) {
+        self.enqueue_message([Some(to.into())].into_iter(), encode_rpc_response(request_id, &response.to_args()));
     }
 
     /// Queues `body` for each of `nodes`. Returns `false`, and queues nothing, if the outbox has too little room.
@@ -229,15 +264,8 @@ pub struct RpcOrigin<'a> {
 }
 
 impl RpcOrigin<'_> {
-    pub fn respond(&self, response: impl Field) {
-        let mut fields = RpcArgs::new();
-        response.encode(&mut fields);
-        self.rpc.respond(self.sender_id, self.request_id, &fields);
-    }
-
-    /// Sends an empty response.
-    pub fn acknowledge(&self) {
-        self.rpc.respond(self.sender_id, self.request_id, &[]);
+    pub fn respond<Q: Query>(&self, response: Q::Response) {
+        self.rpc.respond::<Q>(self.sender_id, self.request_id, &response);
     }
 }
 
@@ -246,6 +274,7 @@ pub type PeerRpcHandler = Box<dyn Fn(RpcRequest, &RpcOrigin<'_>)>;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peers::query;
     use crate::peers::wire::RpcMessage;
     use lockgate_core::domain::LockKey;
     use tokio::time::Instant;
@@ -258,29 +287,30 @@ mod tests {
     async fn a_request_goes_to_each_node_and_reports_the_silent_ones() {
         let rpc = endpoint();
         let key = LockKey::new(3, b"k\r\n\x00");
-        let request = RpcRequest::CancelWaiter { key, owner: b"bob".to_vec() };
-        let nodes = vec!["b".into(), "c".into()];
+        let request = query::CancelWaiter { key, owner: b"bob".to_vec() };
+        let nodes = vec!["b".into(), "c".into(), "d".into()];
         let replies = async {
             rpc.message_queued.notified().await;
-            for to in ["b", "c"] {
-                let (recipient, body) = rpc.take_outgoing().expect("both are asked");
+            for to in ["b", "c", "d"] {
+                let (recipient, body) = rpc.take_outgoing().expect("all are asked");
                 assert_eq!(recipient.as_deref(), Some(to));
                 let Some(RpcMessage::Request { id, request: received }) = RpcMessage::decode(&body) else {
                     panic!("not a request")
                 };
-                assert_eq!(received, request);
+                assert_eq!(received, request.clone().into());
                 if to == "b" {
                     rpc.on_response("stranger", id, vec![]);
                     rpc.on_response("b", id + 1, vec![]);
-                    rpc.on_response("b", id, vec![b"yes".to_vec()]);
+                    rpc.on_response("b", id, vec![b"1".to_vec()]);
                     rpc.on_response("b", id, vec![b"twice".to_vec()]);
+                    rpc.on_response("d", id, vec![]);
                 }
             }
         };
         let begun = Instant::now();
-        let (responses, ()) = tokio::join!(rpc.query_nodes(RPC_TIMEOUT, nodes, &request), replies);
-        assert_eq!(responses.received, [("b".into(), vec![b"yes".to_vec()])]);
-        assert_eq!(responses.silent_peers, [std::sync::Arc::from("c")]);
+        let (responses, ()) = tokio::join!(rpc.query_nodes(RPC_TIMEOUT, nodes, request.clone()), replies);
+        assert_eq!(responses.received, [("b".into(), true)]);
+        assert_eq!(responses.silent_peers, ["c", "d"].map(Arc::from), "a malformed response is no answer");
         assert!(begun.elapsed() >= RPC_TIMEOUT);
         assert!(rpc.pending_requests.lock().is_empty());
     }
@@ -292,10 +322,10 @@ mod tests {
             assert_eq!(RpcMessage::decode(&request.encode(9)), Some(RpcMessage::Request { id: 9, request }));
         }
         let rpc = endpoint();
-        rpc.respond("a", 9, &[b"x".to_vec(), vec![]]);
+        rpc.respond::<query::LocksOfOwner>("a", 9, &vec![LockKey::new(3, b"")]);
         let (recipient, body) = rpc.take_outgoing().unwrap();
         assert_eq!(recipient.as_deref(), Some("a"));
-        let fields = vec![b"x".to_vec(), vec![]];
+        let fields = vec![b"3".to_vec(), vec![]];
         assert_eq!(RpcMessage::decode(&body), Some(RpcMessage::Response { id: 9, fields }));
         for odd in
             [&b""[..], b"PING", b"*3\r\n$3\r\nask\r\n$1\r\n1\r\n$5\r\nplace\r\n", b"*2\r\n$6\r\nanswer\r\n$1\r\nx\r\n"]
@@ -308,7 +338,7 @@ mod tests {
     fn the_outbox_is_bounded() {
         let rpc = endpoint();
         for _ in 0..2 * RPC_OUTBOX_MAX {
-            rpc.respond("a", 1, &[]);
+            rpc.respond::<query::KeepsLeases>("a", 1, &());
         }
         assert_eq!(std::iter::from_fn(|| rpc.take_outgoing()).count(), RPC_OUTBOX_MAX);
     }

@@ -1,4 +1,4 @@
-//! The format of RPC requests and responses. [`RpcRequest`] lists the requests, and each feature encodes its responses.
+//! The format of RPC requests and responses. [`RpcRequest`] lists the requests and their responses.
 
 use lockgate_core::domain::LockKey;
 use lockgate_resp::protocol::args::args;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::recovery::register::{CompletedRecovery, Departure, GrantorNode};
 use lockgate_core::recovery::{Roster, SlotSet, Unprotected};
-use lockgate_node::peers::{RPC_TIMEOUT, RpcRequest, WantsResponse};
+use lockgate_node::peers::{RPC_TIMEOUT, WantsResponse, query};
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::Epoch;
@@ -96,7 +96,7 @@ impl RecoveryContext {
             }
         };
         let _ = tokio::time::timeout(DEPARTURE_TIMEOUT, written).await;
-        self.node.rpc.query_all(RpcRequest::ReadRegisters { wants_response: WantsResponse(true), slot: None }).await;
+        self.node.rpc.query_all(query::ReadRegisters { wants_response: WantsResponse(true), slot: None }).await;
         had_guard
     }
 
@@ -120,8 +120,8 @@ impl RecoveryContext {
         let _ = tokio::time::timeout(DEPARTURE_TIMEOUT, written).await;
         let (peers, _) = self.peers.node.rpc.split_by_reachability(&[]);
         if departure == Departure::Left && !peers.is_empty() {
-            let request = RpcRequest::ReadRegisters { wants_response: WantsResponse(true), slot: None };
-            self.peers.node.rpc.query_nodes(RPC_TIMEOUT, peers, &request).await;
+            let request = query::ReadRegisters { wants_response: WantsResponse(true), slot: None };
+            self.peers.node.rpc.query_nodes(RPC_TIMEOUT, peers, request).await;
         }
     }
 }

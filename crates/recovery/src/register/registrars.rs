@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::SlotSet;
 use lockgate_core::recovery::register::Departure;
-use lockgate_node::peers::{PeerRpc, RpcArgs, RpcOrigin};
+use lockgate_node::peers::{PeerRpc, RpcOrigin, query};
 use lockgate_node::settings::LockSettings;
 use lockgate_store::GrantGate;
 use parking_lot::Mutex;
 
 use super::liveness_socket::LivenessSocket;
-use crate::messages::{ANSWER_TIMEOUT, encode_suspect_slots};
+use crate::messages::{ANSWER_TIMEOUT, suspect_slots};
 
 /// Beyond this number of requests, the oldest gets no response.
 const WAITING_PEERS_MAX: usize = 4096;
@@ -36,7 +37,7 @@ struct WaitingPeer {
     /// Its name in the register, and a slot of that.
     entry: Option<(String, u16)>,
     /// This node's suspect slots when it was asked.
-    response: RpcArgs,
+    response: Option<SlotSet>,
 }
 
 impl Registrars {
@@ -53,7 +54,7 @@ impl Registrars {
         asked_at: MonotonicTime,
     ) {
         let (id, request_id) = (origin.sender_id.to_owned(), origin.request_id);
-        let response = origin.router.cluster_state().iter().map(|cluster| encode_suspect_slots(cluster)).collect();
+        let response = origin.router.cluster_state().map(|cluster| suspect_slots(&cluster));
         let waiting_peers = &mut self.state.lock().waiting_peers;
         if waiting_peers.len() == WAITING_PEERS_MAX {
             waiting_peers.pop_front();
@@ -81,7 +82,7 @@ impl Registrars {
                 Some((name, slot)) => gate.read(|state| state.has_witnessed(name, *slot, *asked_at)),
                 None => all_read_at.is_none_or(|at| at >= *asked_at),
             };
-            is_served.then(|| rpc.respond(id, *request_id, response));
+            is_served.then(|| rpc.respond::<query::ReadRegisters>(id, *request_id, response));
             !is_served && gate.now() < asked_at.plus_ms(ANSWER_TIMEOUT.as_millis() as u64)
         });
         self.state.lock().waiting_peers.append(&mut waiting);

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use lockgate_config::url::Address;
 use lockgate_core::recovery::register::RegistrationId;
-use lockgate_node::peers::{RpcOrigin, RpcRequest, WantsResponse};
+use lockgate_node::peers::{RpcOrigin, WantsResponse, query};
 use lockgate_store::GrantGate;
 use lockgate_upstream::router::Router;
 
 use super::{register_slot, slots_of};
 use crate::context::RecoveryContext;
 use crate::lookup::master_at;
-use crate::messages::decode_suspect_slots;
+use crate::messages::merge_suspect_slots;
 use crate::roster_polls::wait_for_polls;
 
 /// How often `failover.strict` looks whether a node that has not answered has read the entry, or has been removed.
@@ -33,10 +33,10 @@ pub(super) async fn ask_peers_to_read(
             continue;
         };
         let request =
-            RpcRequest::ReadRegisters { wants_response: WantsResponse(true), slot: Some(register_slot(&master.keys)) };
+            query::ReadRegisters { wants_response: WantsResponse(true), slot: Some(register_slot(&master.keys)) };
         let responses = recovery.peers.ask_until_answered(&recovery.peers.live_peers(), &request).await;
         // A peer that has yet to complete a round which this node has completed may still begin a guard.
-        let peers_suspect = decode_suspect_slots(&responses).intersection(&slots_of(&master.keys));
+        let peers_suspect = merge_suspect_slots(&responses).intersection(&slots_of(&master.keys));
         if router
             .cluster_state()
             .is_some_and(|cluster| !peers_suspect.without(&cluster.slots.read(|table| table.closed_slots())).is_empty())
@@ -67,7 +67,7 @@ impl RecoveryContext {
         let is_witness = if slot.is_some() { !self.node.membership.is_handing_over() } else { leases.is_in_use() };
         let Some(gate) = gate.filter(|_| is_witness) else {
             if wants_response {
-                origin.acknowledge();
+                origin.respond::<query::ReadRegisters>(None);
             }
             return;
         };

@@ -8,9 +8,8 @@ use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::{Db, Fence};
 use lockgate_core::hash::stable_hash;
 use lockgate_node::hold_id::HoldId;
-use lockgate_node::peers::{
-    RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcOrigin, RpcRequest, encode_number, parse_number, take_up_to_bytes,
-};
+use lockgate_node::peers::response::{AuditRecords, KeyPage};
+use lockgate_node::peers::{RPC_RESPONSE_BYTES_MAX, RpcOrigin, query, take_up_to_bytes};
 use lockgate_telemetry::audit::{AuditBlock, AuditField, AuditLine, AuditLog, name_hash};
 use lockgate_telemetry::events::{OtherHolder, bytes_from_json};
 use serde_json::Value;
@@ -19,25 +18,22 @@ use super::collector::EARLIER_EVENTS_MAX;
 use super::filter::Filter;
 use super::gaps::{Gap, Gaps};
 use super::key_finder::{KeyEvent, KeyFinder};
-use super::key_page::KeyPage;
 use super::searcher::Searcher;
 use crate::history::{HistoryEntry, HistoryKind};
 
 /// A page of keys ends after this time, because the search may need no more.
 const PAGE_TIME: Duration = Duration::from_millis(200);
-/// Stands among the records of a response that lacks some.
-const INCOMPLETE: &[u8] = b"incomplete";
 
 /// The events of one key in the audit logs of all nodes.
 pub(super) async fn read_key(searcher: &Arc<Searcher>, filter: &Filter, gaps: &mut Gaps) -> Vec<HistoryEntry> {
-    let request = RpcRequest::SearchAudit { key: filter.key.clone(), search: filter.to_search() };
+    let request = query::SearchAudit { key: filter.key.clone(), search: filter.to_search() };
     let mut entries = Vec::new();
-    for (node, fields) in searcher.ask_all(&request, read_local(searcher.clone(), filter.clone()), gaps).await {
-        let Some((since_ms, records)) = fields.split_first() else { continue };
-        if records.iter().any(|record| record == INCOMPLETE) {
+    for (node, log) in searcher.ask_all(request, read_local(searcher.clone(), filter.clone()), gaps).await {
+        let Some(AuditRecords { since_ms, records, is_complete }) = log else { continue };
+        if !is_complete {
             gaps.add(&node, Gap::AuditLog);
         }
-        if let Some(since_ms) = parse_number::<u64>(since_ms) {
+        if let Some(since_ms) = since_ms {
             gaps.add_audit_log(&node, since_ms.saturating_mul(1000));
         }
         entries.extend(records.iter().rev().flat_map(|record| parse_record(record, filter)));
@@ -46,12 +42,13 @@ pub(super) async fn read_key(searcher: &Arc<Searcher>, filter: &Filter, gaps: &m
 }
 
 pub(super) fn read_for_peer(searcher: &Arc<Searcher>, filter: Filter, origin: &RpcOrigin<'_>) {
-    searcher.respond_later(read_local(searcher.clone(), filter), origin);
+    searcher.respond_later::<query::SearchAudit>(read_local(searcher.clone(), filter), origin);
 }
 
-async fn read_local(searcher: Arc<Searcher>, filter: Filter) -> Option<RpcArgs> {
+/// `None` if this node is too busy, and `Some(None)` if it has no audit log to search.
+async fn read_local(searcher: Arc<Searcher>, filter: Filter) -> Option<Option<AuditRecords>> {
     let Some(log) = searcher.node.events.audit().cloned().filter(|_| !filter.is_glob) else {
-        return Some(RpcArgs::new());
+        return Some(None);
     };
     let filter = filter.until(searcher.memory_start_ms(Some(&filter.key)));
     let read = move |_: &Searcher, deadline| {
@@ -61,9 +58,9 @@ async fn read_local(searcher: Arc<Searcher>, filter: Filter) -> Option<RpcArgs> 
             (None, false)
         });
         let count = take_up_to_bytes(&records, RPC_RESPONSE_BYTES_MAX, |record| record.len()).count();
-        let notice = (!is_complete || count < records.len()).then(|| INCOMPLETE.to_vec());
-        let since = since_ms.map(encode_number).unwrap_or_default();
-        [since].into_iter().chain(records.into_iter().take(count)).chain(notice).collect()
+        let is_complete = is_complete && count == records.len();
+        records.truncate(count);
+        Some(AuditRecords { since_ms, records, is_complete })
     };
     searcher.run_blocking(read).await
 }
@@ -74,7 +71,7 @@ fn read_records(
     log: &AuditLog,
     filter: &Filter,
     deadline: Instant,
-    records: &mut RpcArgs,
+    records: &mut Vec<Vec<u8>>,
 ) -> io::Result<(Option<u64>, bool)> {
     let (blocks, hash) = (log.index().update(deadline)?, name_hash(&filter.key.name));
     let (since_ms, until_ms) = filter.unix_ms.clone().into_inner();

@@ -12,7 +12,8 @@ use lockgate_locks::events::Event;
 use lockgate_locks::holds::Holds;
 use lockgate_node::Node;
 use lockgate_node::hold_id::{HoldId, token_hold_key};
-use lockgate_node::peers::{RpcArgs, RpcRequest, RpcResponses};
+use lockgate_node::peers::response::KeyHistory;
+use lockgate_node::peers::{RpcResponses, query};
 
 use super::node_history::NodeHistory;
 use crate::history::{HistoryEntry, HistoryEvent, HistoryKind, HistoryLog, merge_timeline};
@@ -62,12 +63,14 @@ impl HistoryCollector {
         timeout: Duration,
     ) -> Collected {
         let (since_us, until_us) = (Some(*unix_us.start()), Some(*unix_us.end()));
-        let request = RpcRequest::ReadHistory { key: key.clone(), count, until_us, since_us };
+        let request = query::ReadHistory { key: key.clone(), count, until_us, since_us };
         let local = (self.node.membership.local_node().id.clone(), self.read_local(key, count, &unix_us));
         let RpcResponses { received, mut silent_peers } =
             self.node.rpc.query_all_within(timeout, request, silent_nodes).await;
         silent_peers.extend_from_slice(silent_nodes);
-        let remote = received.into_iter().map(|(node, fields)| (node.clone(), NodeHistory::decode(&fields, node)));
+        let remote = received
+            .into_iter()
+            .map(|(node, history)| (node.clone(), history.map(|history| NodeHistory::from_response(history, node))));
         let (mut found, mut entries) = (Collected { silent_nodes: silent_peers, ..Collected::default() }, Vec::new());
         for (node, history) in remote.chain([local]) {
             match history {
@@ -91,8 +94,8 @@ impl HistoryCollector {
         Collected { timeline: merge_timeline(entries, current), ..found }
     }
 
-    pub fn encode_local_history(&self, key: &LockKey, count: u64, unix_us: RangeInclusive<u64>) -> RpcArgs {
-        self.read_local(key, count.min(COUNT_MAX), &unix_us).as_ref().map(NodeHistory::encode).unwrap_or_default()
+    pub fn history_for_peer(&self, key: &LockKey, count: u64, unix_us: RangeInclusive<u64>) -> Option<KeyHistory> {
+        self.read_local(key, count.min(COUNT_MAX), &unix_us).as_ref().map(NodeHistory::to_response)
     }
 
     /// This node's part of a reply with `count` events in `unix_us`.

@@ -6,22 +6,23 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use lockgate_node::hold_id::HoldId;
-use lockgate_node::peers::{RpcArgs, RpcOrigin, RpcRequest};
+use lockgate_node::peers::response::KeyPage;
+use lockgate_node::peers::{RPC_RESPONSE_BYTES_MAX, RpcOrigin, query, take_up_to_bytes};
 
 use super::audit;
 use super::filter::Filter;
 use super::gaps::{Gap, Gaps};
 use super::key_finder::{KeyEvent, KeyFinder, NamesByTime};
-use super::key_page::KeyPage;
 use super::searcher::Searcher;
 use crate::history::HistoryKind;
 
+const KEYS_PER_PAGE_MAX: usize = 10_000;
+
 /// The next keys of all nodes. A key can be named twice, and again on a later page.
 pub(super) async fn find_keys(searcher: &Arc<Searcher>, filter: &Filter, gaps: &mut Gaps) -> KeyPage {
-    let request = RpcRequest::FindHistoryKeys { key: filter.key.clone(), search: filter.to_search() };
+    let request = query::FindHistoryKeys { key: filter.key.clone(), search: filter.to_search() };
     let mut all = KeyPage::default();
-    for (node, fields) in searcher.ask_all(&request, search_local(searcher.clone(), filter.clone()), gaps).await {
-        let page = KeyPage::decode(&fields);
+    for (node, page) in searcher.ask_all(request, search_local(searcher.clone(), filter.clone()), gaps).await {
         all.names.extend(page.names);
         all.rest_until_ms = all.rest_until_ms.max(page.rest_until_ms);
         if page.lacks_audit_records {
@@ -33,11 +34,20 @@ pub(super) async fn find_keys(searcher: &Arc<Searcher>, filter: &Filter, gaps: &
 }
 
 pub(super) fn find_for_peer(searcher: &Arc<Searcher>, filter: Filter, origin: &RpcOrigin<'_>) {
-    searcher.respond_later(search_local(searcher.clone(), filter), origin);
+    searcher.respond_later::<query::FindHistoryKeys>(search_local(searcher.clone(), filter), origin);
 }
 
-async fn search_local(searcher: Arc<Searcher>, filter: Filter) -> Option<RpcArgs> {
-    searcher.run_blocking(move |searcher, deadline| find_local(searcher, &filter, deadline).encode()).await
+async fn search_local(searcher: Arc<Searcher>, filter: Filter) -> Option<KeyPage> {
+    searcher.run_blocking(move |searcher, deadline| fit_into_response(find_local(searcher, &filter, deadline))).await
+}
+
+fn fit_into_response(mut page: KeyPage) -> KeyPage {
+    let names = page.names.iter().take(KEYS_PER_PAGE_MAX);
+    let count = take_up_to_bytes(names, RPC_RESPONSE_BYTES_MAX, |(_, name)| name.len()).count();
+    page.rest_until_ms = page.rest_until_ms.max(page.names.get(count).map(|(at_ms, _)| *at_ms));
+    page.names.truncate(count);
+    page.lacks_audit_records &= page.rest_until_ms.is_none();
+    page
 }
 
 fn find_local(searcher: &Searcher, filter: &Filter, deadline: Instant) -> KeyPage {

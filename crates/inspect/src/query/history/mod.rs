@@ -5,7 +5,6 @@ mod collector;
 mod filter;
 mod gaps;
 mod key_finder;
-mod key_page;
 mod key_search;
 mod node_history;
 mod overruns;

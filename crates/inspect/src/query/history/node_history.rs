@@ -2,14 +2,11 @@
 
 use std::sync::Arc;
 
-use lockgate_core::client::ClientLabel;
 use lockgate_node::hold_id::HoldId;
-use lockgate_node::peers::{RPC_RESPONSE_BYTES_MAX, RpcArgs, encode_number, parse_number, take_up_to_bytes};
+use lockgate_node::peers::response::{KeyEvent, KeyHistory};
+use lockgate_node::peers::{OrEmpty, RPC_RESPONSE_BYTES_MAX, Rows, take_up_to_bytes};
 
 use crate::history::{HistoryEntry, HistoryKind};
-
-/// RPC fields per event: name, time, owner, hold, duration, client.
-const RPC_FIELDS_PER_EVENT: usize = 6;
 
 /// One node's events of a key, or of a search.
 #[derive(Debug)]
@@ -24,47 +21,43 @@ pub(super) struct NodeHistory {
 }
 
 impl NodeHistory {
-    /// Encodes `since_us`, `has_dropped_events` and as many of the latest events as fit into a response.
-    pub fn encode(&self) -> RpcArgs {
+    /// Keeps as many of the latest events as fit into a response.
+    pub fn to_response(&self) -> KeyHistory {
         let size = |entry: &&HistoryEntry| entry.owner.len() + entry.client.as_bytes().len();
         let count = take_up_to_bytes(self.entries.iter().rev(), RPC_RESPONSE_BYTES_MAX, size).count();
         let (omitted, entries) = self.entries.split_at(self.entries.len() - count);
         let since_us = omitted.iter().map(|entry| entry.at_us).fold(self.since_us, u64::max);
-        let mut fields =
-            vec![encode_number(since_us), encode_number(u8::from(self.has_dropped_events || !omitted.is_empty()))];
-        for HistoryEntry { kind, at_us, owner, hold, elapsed_ms, client, .. } in entries {
-            let hold = hold.map_or(0, |hold| hold.0);
-            let elapsed = elapsed_ms.map(encode_number).unwrap_or_default();
-            let name = kind.name().as_bytes().to_vec();
-            let client = client.as_bytes().to_vec();
-            fields.extend([name, encode_number(at_us), owner.clone(), encode_number(hold), elapsed, client]);
+        let to_event = |entry: &HistoryEntry| KeyEvent {
+            kind: entry.kind.name().into(),
+            at_us: entry.at_us,
+            owner: entry.owner.clone(),
+            hold: entry.hold.map_or(0, |hold| hold.0),
+            elapsed_ms: OrEmpty(entry.elapsed_ms),
+            client: entry.client.clone(),
+        };
+        KeyHistory {
+            since_us,
+            has_dropped_events: self.has_dropped_events || !omitted.is_empty(),
+            events: Rows(entries.iter().map(to_event).collect()),
         }
-        fields
     }
 
     /// Skips the events that this version does not know.
-    pub fn decode(fields: &[Vec<u8>], node: Arc<str>) -> Option<NodeHistory> {
-        let [since, has_dropped_events, events @ ..] = fields else { return None };
-        let decode_entry = |fields: &[Vec<u8>]| {
-            let [name, at, owner, hold, elapsed, client] = fields else { return None };
+    pub fn from_response(KeyHistory { since_us, has_dropped_events, events }: KeyHistory, node: Arc<str>) -> Self {
+        let to_entry = |event: KeyEvent| {
             Some(HistoryEntry {
-                kind: HistoryKind::parse(name)?,
-                at_us: parse_number(at)?,
-                owner: owner.clone(),
-                hold: HoldId::from_number(parse_number(hold)?),
-                elapsed_ms: parse_number(elapsed),
-                client: ClientLabel::from_bytes(client),
+                kind: HistoryKind::parse(&event.kind)?,
+                at_us: event.at_us,
+                owner: event.owner,
+                hold: HoldId::from_number(event.hold),
+                elapsed_ms: event.elapsed_ms.0,
+                client: event.client,
                 node: node.clone(),
                 other: None,
                 lease_end_us: None,
             })
         };
-        let entries = events.chunks(RPC_FIELDS_PER_EVENT).filter_map(decode_entry).collect();
-        Some(NodeHistory {
-            node,
-            since_us: parse_number(since)?,
-            has_dropped_events: has_dropped_events == b"1",
-            entries,
-        })
+        let entries = events.0.into_iter().filter_map(to_entry).collect();
+        NodeHistory { node, since_us, has_dropped_events, entries }
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lockgate_locks::events::{Event, EventStream, Overrun};
 use lockgate_locks::holds::LateCall;
-use lockgate_node::peers::RpcRequest;
+use lockgate_node::peers::query;
 
 use super::collector::HistoryCollector;
 use crate::history::{HistoryKind, find_overrun};
@@ -26,8 +26,8 @@ pub async fn report_overruns(collector: &HistoryCollector, stream: &EventStream)
 }
 
 async fn has_lapsed_on_peer(collector: &HistoryCollector, call: &LateCall) -> bool {
-    let request = RpcRequest::HasLapsed { key: call.key.clone(), owner: call.owner.to_vec(), is_token: call.is_token };
-    collector.node.rpc.query_all_within(PEER_TIMEOUT, request, &[]).await.sum_counts() > 0
+    let request = query::HasLapsed { key: call.key.clone(), owner: call.owner.to_vec(), is_token: call.is_token };
+    collector.node.rpc.query_all_within(PEER_TIMEOUT, request, &[]).await.values().any(|has_lapsed| *has_lapsed)
 }
 
 async fn report_if_overrun(collector: &HistoryCollector, stream: &EventStream, call: &LateCall) {

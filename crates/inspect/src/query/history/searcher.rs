@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join;
 use lockgate_core::domain::LockKey;
 use lockgate_node::Node;
-use lockgate_node::peers::{RpcArgs, RpcOrigin, RpcRequest, RpcResponses};
+use lockgate_node::peers::{Query, RpcOrigin, RpcResponses};
 use tokio::sync::Semaphore;
 
 use super::gaps::{Gap, Gaps};
@@ -35,10 +35,10 @@ impl Searcher {
     }
 
     /// `search` gets its deadline. `None` if it has not had its turn by then.
-    pub(super) async fn run_blocking(
+    pub(super) async fn run_blocking<T: Send + 'static>(
         self: Arc<Self>,
-        search: impl FnOnce(&Searcher, Instant) -> RpcArgs + Send + 'static,
-    ) -> Option<RpcArgs> {
+        search: impl FnOnce(&Searcher, Instant) -> T + Send + 'static,
+    ) -> Option<T> {
         let deadline = Instant::now() + SEARCH_TIME;
         let turn = tokio::time::timeout(SEARCH_TIME, self.turns.clone().acquire_owned()).await.ok()?.ok()?;
         let run = move || {
@@ -50,12 +50,12 @@ impl Searcher {
     }
 
     /// The response of each node, where `local` gives this node's. Adds those that give none to `gaps`, and does not ask them again.
-    pub(super) async fn ask_all(
+    pub(super) async fn ask_all<Q: Query>(
         &self,
-        request: &RpcRequest,
-        local: impl Future<Output = Option<RpcArgs>>,
+        request: Q,
+        local: impl Future<Output = Option<Q::Response>>,
         gaps: &mut Gaps,
-    ) -> Vec<(Arc<str>, RpcArgs)> {
+    ) -> Vec<(Arc<str>, Q::Response)> {
         let (peers, unreachable) = self.node.rpc.split_by_reachability(&gaps.silent_nodes());
         let remote = async {
             if peers.is_empty() {
@@ -67,22 +67,22 @@ impl Searcher {
         silent_peers.iter().chain(&unreachable).for_each(|node| gaps.add(node, Gap::Silent));
         let me = &self.node.membership.local_node().id;
         match local {
-            Some(fields) => received.push((me.clone(), fields)),
+            Some(response) => received.push((me.clone(), response)),
             None => gaps.add(me, Gap::Busy),
         }
         received
     }
 
     /// Sends nothing if `response` gives nothing, so that the peer names this node as missing.
-    pub(super) fn respond_later(
+    pub(super) fn respond_later<Q: Query>(
         &self,
-        response: impl Future<Output = Option<RpcArgs>> + Send + 'static,
+        response: impl Future<Output = Option<Q::Response>> + Send + 'static,
         origin: &RpcOrigin<'_>,
     ) {
         let (rpc, peer, request_id) = (self.node.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
         self.node.tasks.spawn(Box::pin(async move {
-            if let Some(fields) = response.await {
-                rpc.respond(&peer, request_id, &fields);
+            if let Some(response) = response.await {
+                rpc.respond::<Q>(&peer, request_id, &response);
             }
         }));
     }

@@ -1,14 +1,16 @@
-//! Encodes the parts of the wait-for graph as arguments of RPCs between nodes.
+//! The part of its wait-for graph that a node sends for a deadlock search.
 
 use std::sync::Arc;
 
-use lockgate_core::domain::{CallId, LockKey, OwnerId, PriorityLevel};
+use lockgate_core::domain::{CallId, OwnerId, PriorityLevel};
 use lockgate_core::locks::wait::{DependencyKind, Hold, LockWait, WaitEdge, WaitId, WaitReport};
-use lockgate_node::peers::holds::{
+
+use crate::peers::field::{Args, Field, RpcArgs, encode_number};
+use crate::peers::holds::{
     HOLDS_PER_REQUEST_MAX, decode_holder, decode_lock_key, decode_next_number, encode_hold, encode_holder,
     encode_lock_key,
 };
-use lockgate_node::peers::{RPC_RESPONSE_BYTES_MAX, RpcArgs, encode_number, take_up_to_bytes};
+use crate::peers::wire::{RPC_RESPONSE_BYTES_MAX, take_up_to_bytes};
 
 /// Limit on the total size of the key names and holder names in one RPC request.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
@@ -21,9 +23,6 @@ pub struct BlockingWaits {
     /// Each queried hold that was acquired through the responding node, with the ID of the acquiring connection.
     pub holder_connections: Vec<(Hold, u64)>,
 }
-
-/// One edge of `LOCK.GRAPH`: the waiter, the key, its holder and the wait in ms.
-pub type WaitGraphRow = [Vec<u8>; 4];
 
 /// The wire tag for each kind of edge in the wait-for graph.
 const DEPENDENCY_WIRE_TAGS: [(DependencyKind, &[u8]); 4] = [
@@ -65,10 +64,9 @@ pub fn count_holds_that_fit(holds: &[Hold]) -> usize {
     take_up_to_bytes(holds, REQUEST_BYTES_MAX, |hold| hold_size_bytes(hold)).take(HOLDS_PER_REQUEST_MAX).count()
 }
 
-impl BlockingWaits {
-    /// Encodes the response, omitting entries beyond the size limit.
-    pub fn encode(&self) -> RpcArgs {
-        let mut args = RpcArgs::new();
+impl Field for BlockingWaits {
+    /// Omits the entries beyond the size limit.
+    fn encode(&self, args: &mut RpcArgs) {
         let mut bytes = 0;
         let mut fits = |size: usize| {
             let fits = bytes + size <= RPC_RESPONSE_BYTES_MAX;
@@ -85,20 +83,21 @@ impl BlockingWaits {
                     DEPENDENCY_WIRE_TAGS.iter().find(|(kind, _)| kind == dependency).map(|(_, tag)| tag.to_vec()),
                 );
                 args.extend(encode_hold(hold));
-                encode_wait_report(&mut args, blocking_wait);
+                encode_wait_report(args, blocking_wait);
             }
         }
-        args
     }
 
-    /// Decodes the output of [`Self::encode`], up to the first malformed entry.
-    pub fn decode(args: &[Vec<u8>]) -> Self {
-        let mut args = args.iter().map(Vec::as_slice);
+    /// Stops at the first malformed entry.
+    fn decode(args: &mut Args<'_>) -> Option<Self> {
+        let mut args = args.map(Vec::as_slice);
         let mut known = BlockingWaits::default();
         while known.decode_entry(&mut args).is_some() {}
-        known
+        Some(known)
     }
+}
 
+impl BlockingWaits {
     fn decode_entry<'a>(&mut self, args: &mut impl Iterator<Item = &'a [u8]>) -> Option<()> {
         let tag = args.next()?;
         let hold = Hold { key: decode_lock_key(args)?, holder: decode_holder(args)?? };
@@ -112,22 +111,16 @@ impl BlockingWaits {
     }
 }
 
-/// Encodes as many edges as fit in one response.
-pub fn encode_graph_rows(edges: Vec<WaitGraphRow>) -> RpcArgs {
-    take_up_to_bytes(edges, RPC_RESPONSE_BYTES_MAX, |edge| edge[..3].iter().map(Vec::len).sum()).flatten().collect()
-}
-
-pub fn decode_lock_keys(args: &[Vec<u8>]) -> Vec<LockKey> {
-    let mut args = args.iter().map(Vec::as_slice);
-    std::iter::from_fn(|| decode_lock_key(&mut args)).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use lockgate_core::domain::Fence;
+    use crate::peers::holds::{decode_holds, encode_holds};
+    use lockgate_core::domain::{Fence, LockKey};
     use lockgate_core::locks::wait::HeldBy;
-    use lockgate_node::peers::holds::{decode_holds, encode_holds};
+
+    fn decode(args: &[Vec<u8>]) -> BlockingWaits {
+        BlockingWaits::decode(&mut args.iter()).unwrap()
+    }
 
     fn wait_report(shown: &[u8], is_set_nx: bool, by: Option<HeldBy>) -> WaitReport {
         let owner = if is_set_nx { None } else { OwnerId::new(shown) };
@@ -141,16 +134,6 @@ mod tests {
             started_at_us: 77,
         };
         WaitReport { wait, holder: by }
-    }
-
-    #[test]
-    fn edges_are_encoded_up_to_the_size_limit() {
-        let name = vec![b'x'; 2000];
-        let edge = [name.clone(), name.clone(), name, encode_number(1)];
-        let args = |count: usize| encode_graph_rows(vec![edge.clone(); count]).len();
-        assert!(args(1) > 0);
-        assert_eq!(args(100), 100 * args(1));
-        assert_eq!(args(200), RPC_RESPONSE_BYTES_MAX / 6000 * args(1));
     }
 
     #[test]
@@ -173,9 +156,9 @@ mod tests {
             link(DependencyKind::PipelinedRelease, &waits[0]),
         ];
         let known = BlockingWaits { edges: links.clone(), holder_connections: vec![(holds[1].clone(), 7)] };
-        let args = known.encode();
-        assert_eq!(BlockingWaits::decode(&args), known);
-        assert_eq!(BlockingWaits::decode(&args[..args.len() - 1]).edges, links[..3]);
+        let args = known.to_args();
+        assert_eq!(decode(&args), known);
+        assert_eq!(decode(&args[..args.len() - 1]).edges, links[..3]);
     }
 
     #[test]
@@ -190,7 +173,7 @@ mod tests {
             blocking_wait: wait_report(b"a", false, None),
         };
         let known = BlockingWaits { edges: vec![long; 5], holder_connections: vec![(hold(300 << 10), 1)] };
-        let read = BlockingWaits::decode(&known.encode());
+        let read = decode(&known.to_args());
         assert_eq!((read.edges.len(), read.holder_connections.len()), (1, 1));
     }
 }
