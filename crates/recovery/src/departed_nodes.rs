@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lockgate_core::recovery::{HeldLeases, LeaseCount, Roster};
 use lockgate_node::Node;
-use lockgate_node::peers::run_name;
 use lockgate_store::StoreError;
 use lockgate_store::recovery::read_roster;
 use lockgate_upstream::cluster::slot::Slot;
@@ -146,9 +145,7 @@ impl DepartedNodes<'_> {
     }
 
     fn live_nodes(&self) -> BTreeSet<String> {
-        let own_name = self.recovery.peers.own_name();
-        let peers = self.recovery.node.membership.roster();
-        peers.peers().iter().map(|(id, peer)| run_name(id, peer.run_id)).chain([own_name]).collect()
+        self.recovery.node.membership.roster().live_nodes().collect()
     }
 
     async fn read_rosters(&self) -> RosterScan {

@@ -138,8 +138,7 @@ impl RecoveryPeers {
 
     /// When the node with this name in a roster was last heard, if it is a peer.
     pub fn last_heard(&self, node: &str) -> Option<MonotonicTime> {
-        let (roster, id) = (self.node.membership.roster(), id_of(node));
-        roster.peers().get(id).filter(|peer| run_name(id, peer.run_id) == node).map(|peer| peer.last_seen)
+        self.node.membership.roster().peer_named(node).map(|peer| peer.last_seen)
     }
 
     /// Has this node read its locks again. Resolves when it has, or after `CHECK_ALL_TIMEOUT`.

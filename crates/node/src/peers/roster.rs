@@ -566,9 +566,21 @@ impl PeerRoster {
         self.peers.get_mut(id).into_iter().for_each(|peer| peer.status.keeps_leases = true);
     }
 
+    /// The live peer with this [`run_name`]. An earlier or later run with the same ID is another node.
+    pub fn peer_named(&self, name: &str) -> Option<&Peer> {
+        let (id, _) = name.rsplit_once(':')?;
+        self.peers.get(id).filter(|peer| run_name(id, peer.run_id) == name)
+    }
+
+    /// The [`run_name`]s of this node and its live peers.
+    pub fn live_nodes(&self) -> impl Iterator<Item = String> {
+        let peers = self.peers.iter().map(|(id, peer)| run_name(id, peer.run_id));
+        peers.chain([run_name(&self.local_node.id, self.local_node.run_id)])
+    }
+
     /// Makes the next recovery wait for a node that is no peer yet. The next master may lack the roster that lists it.
     pub fn remember_unmet_node(&mut self, name: &str, now: MonotonicTime) {
-        let is_peer = self.peers.iter().any(|(id, peer)| run_name(id, peer.run_id) == name);
+        let is_peer = self.peer_named(name).is_some();
         if !is_peer && !self.has_stopped(name) && !self.crashed_nodes.names().any(|known| known == name) {
             self.crashed_nodes.insert(name.to_owned(), false, now, PEERS_MAX);
         }
