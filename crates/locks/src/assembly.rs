@@ -15,14 +15,13 @@ use crate::call::{Acquirer, Admission, AsyncMemory, CallIdGenerator, GrantRecord
 use crate::cleanup::{DeadNodeCleanup, Leadership};
 use crate::confirmation::LeaseConfirmation;
 use crate::deadlock::{DeadlockDetector, DeadlockSearch};
-use crate::events::{EventStream, SilentClients, WaitReport};
+use crate::events::{EventStream, SILENT_END_INTERVAL_MS, SilentClients, WaitReport};
 use crate::freeze::FreezeFollower;
 use crate::holds::{Deletions, Holds, KeepaliveRegistry};
 use crate::queue_driver::{PeerNotices, QueueDriver};
 use crate::renewal::Renewals;
 use crate::wait_queues::{InheritedQueuePositions, WaitQueues};
 
-const SILENT_END_INTERVAL: Duration = Duration::from_millis(500);
 /// It is no longer than the sleeps of pollers, so the next node knows of an attempt before its retry.
 const WAIT_NOTICE_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -77,7 +76,7 @@ impl Locks {
             is_blocked: &|session_id| self.node.sessions.state_of(session_id) == SessionState::Blocked,
         };
         loop {
-            tokio::time::sleep(SILENT_END_INTERVAL).await;
+            tokio::time::sleep(Duration::from_millis(SILENT_END_INTERVAL_MS)).await;
             for notices in holds.take_notices().into_iter().filter(|_| !self.node.membership.is_alone()) {
                 self.node.rpc.broadcast(&RpcRequest::HoldNotices { notices });
             }

@@ -22,8 +22,13 @@ use crate::takeover_requests::TakeoverRequests;
 
 /// How long a lease waits for a peer that has to know of it.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const _: () = assert!(
+    2 * ANSWER_TIMEOUT.as_millis() < lockgate_store::PERMIT_TIMEOUT.as_millis(),
+    "a call has to outlast a silent peer twice: for a copy, and for a rise of the bound"
+);
 /// A message is lost if its recipient is reconnecting, so it is sent again after these times.
 const RESEND_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(400)];
+const _: () = assert!(RESEND_DELAYS[1].as_millis() < ANSWER_TIMEOUT.as_millis());
 const CHECK_ALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node's first lock waits for its watch link, which may reconnect after the other links.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);

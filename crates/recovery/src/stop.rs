@@ -23,9 +23,13 @@ use crate::index_requests::{IndexStatus, IndexWriterStatus};
 use crate::lease_counts::count_leases;
 use crate::logic::IndexState;
 use crate::records::highest_numbers;
-use crate::takeover_requests::Request;
+use crate::takeover_requests::{RESPONSE_TIMEOUT, Request};
 
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
+const _: () = assert!(
+    HANDOVER_TIMEOUT.as_millis() > RESPONSE_TIMEOUT.as_millis(),
+    "a silent peer would leave no time for the next"
+);
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_millis(500);

@@ -12,7 +12,7 @@ use lockgate_upstream::cluster::slot::Slot;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUESTS_MAX: usize = 256;
 
 /// The version of each index of a node, by the index's slot.

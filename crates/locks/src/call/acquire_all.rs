@@ -44,6 +44,7 @@ use lockgate_upstream::call::caller::LinkCaller;
 const PROVISIONAL_LEASE_MS: u64 = 2000;
 /// How long a call keeps one key while it waits for a competing `LOCK.ACQUIREALL` to give up another, in ms.
 const LOCK_CONFLICT_TIMEOUT_MS: u64 = 1000;
+const _: () = assert!(LOCK_CONFLICT_TIMEOUT_MS < PROVISIONAL_LEASE_MS, "the kept key would expire during the wait");
 /// The longest pause between attempts while two `LOCK.ACQUIREALL` calls block each other, in ms.
 const MAX_CONFLICT_BACKOFF_MS: u64 = 16;
 /// How often a non-waiting call sends its script if the replies are lost, including the first time.

@@ -19,10 +19,9 @@ use crate::deadlock::DeadlockDetector;
 use crate::events::{GrantKind, Granted, HoldChange};
 use crate::holds::Holds;
 use crate::queue_driver::QueueDriver;
+use crate::wait_queues::GRANT_UNDO_TIMEOUT_MS;
 use lockgate_upstream::call::caller::LinkCaller;
 
-/// How long to keep trying to undo a grant while the upstream is unavailable, in ms.
-const GRANT_UNDO_TIMEOUT_MS: u64 = 60_000;
 /// How much of a lease is assumed to have passed when the confirmation of its grant begins, in ms.
 const GRANT_AGE_MAX_MS: u64 = 250;
 

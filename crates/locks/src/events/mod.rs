@@ -14,6 +14,7 @@ pub use hold_change::{EndCause, Ended, GrantKind, Granted, HoldChange};
 pub use stream::EventStream;
 pub use tracker::CallTracker;
 pub use wait_reports::WaitReport;
+pub(crate) use waits::SILENT_END_INTERVAL_MS;
 pub use waits::SilentClients;
 
 #[cfg(test)]

@@ -14,12 +14,10 @@ use lockgate_node::peers::response::EndedGrant;
 use lockgate_telemetry::events::EventClient;
 
 use super::lifecycle::Holds;
+use super::notices::MESSAGE_DELAY_MAX_MS;
 use super::record::HoldRecord;
 use crate::events::{EndCause, Ended, HoldChange};
 use crate::value::parse_fence;
-
-/// How long a [`query::HoldEnded`] is assumed to take at most.
-const MESSAGE_DELAY_MAX_MS: u64 = 200;
 
 /// Which hold of a key has ended.
 #[derive(Debug, Clone, Copy)]

@@ -4,13 +4,13 @@
 use lockgate_core::domain::{KeyHashMap, MonotonicTime};
 use lockgate_node::hold_id::HoldId;
 
+use super::notices::MESSAGE_DELAY_MAX_MS;
 use super::record::HoldRecord;
-use crate::events::FamilyTag;
+use crate::events::{FamilyTag, SILENT_END_INTERVAL_MS};
 
 /// It is longer than another node takes to send its notices.
 const DELAY_MS: u64 = 1500;
-/// How long a notice is assumed to travel at most.
-const MESSAGE_DELAY_MAX_MS: u64 = 200;
+const _: () = assert!(DELAY_MS > SILENT_END_INTERVAL_MS + MESSAGE_DELAY_MAX_MS);
 /// In one shard of the table of holds. Further ones are not counted.
 const HOLDS_MAX: usize = 16_384;
 

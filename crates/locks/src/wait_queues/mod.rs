@@ -32,8 +32,8 @@ use entry::{CallMailbox, CallNotification, NextAction, QueueEffects, QueueEntry,
 
 /// Enough shards that workers rarely contend.
 const SHARD_COUNT: usize = 64;
-/// How long to keep trying to undo a grant whose queue was aborted, in ms. After that, the grant is left to expire.
-const GRANT_UNDO_TIMEOUT_MS: u64 = 60_000;
+/// How long to keep trying to undo a grant while the upstream is unavailable. After that, the grant is left to expire.
+pub(crate) const GRANT_UNDO_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Debug)]
 pub struct EnqueueResult {

@@ -23,7 +23,7 @@ use lockgate_upstream::call::{BindToRunError, CallError, ServerRun};
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Replies that are read later than this after their request, as by a node that was paused, do not count. The early end of a restart guard
 /// relies on this.
-pub(crate) const MAX_VOTE_AGE: Duration = Duration::from_secs(4);
+pub(crate) const MAX_VOTE_AGE: Duration = REPLY_TIMEOUT.saturating_add(Duration::from_secs(1));
 /// How long a round waits for a minority whose votes it can do without.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 /// A master with this many requests in flight is considered stalled, and gets no more.

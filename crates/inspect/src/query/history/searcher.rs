@@ -14,7 +14,7 @@ use crate::history::HistoryLog;
 
 /// For one node's part, including its wait for a turn.
 const SEARCH_TIME: Duration = Duration::from_secs(2);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = SEARCH_TIME.saturating_add(Duration::from_secs(1));
 const SEARCHES_AT_ONCE: usize = 2;
 
 pub struct Searcher {

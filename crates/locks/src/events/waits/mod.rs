@@ -24,6 +24,8 @@ const SHARDS: usize = 64;
 const SILENCE_SLEEPS: u64 = 4;
 const SILENCE_MIN_MS: u64 = 2000;
 const SILENCE_MAX_MS: u64 = 5000;
+/// How often a node looks for waits and holds that have ended in silence, and sends its notices about holds.
+pub(crate) const SILENT_END_INTERVAL_MS: u64 = 500;
 /// A blocking call that fails sooner is taken to have failed before it reached the queue.
 const FAILED_WAIT_MIN_US: u64 = 100_000;
 /// Beyond this, a shard forgets its older first attempts early.
@@ -34,8 +36,10 @@ const WAIT_BYTES: usize = 2 * size_of::<OpenWait>();
 const PEER_WAIT_BYTES_PER_SHARD_MAX: usize = 128 << 10;
 /// A wait that stays on one node is reported this often.
 const REPORT_INTERVAL_MS: u64 = 1000;
+const _: () = assert!(REPORT_INTERVAL_MS < SILENCE_MAX_MS, "the peers would forget a wait between two reports");
 /// This long before a client would count as silent, its connection is looked at.
 const BLOCKED_CHECK_MS: u64 = 1500;
+const _: () = assert!(BLOCKED_CHECK_MS > SILENT_END_INTERVAL_MS, "a wait could end before its connection is looked at");
 /// A connection that is blocked for longer after an attempt is taken to wait for something else.
 const BLOCKED_MAX_MS: u64 = 3_600_000;
 
