@@ -493,6 +493,10 @@ impl Ledger {
 
     /// Forgets what has run out besides the entries, and returns unused memory.
     pub(super) fn trim(&mut self, now: MonotonicTime) {
+        // This check takes linear time.
+        if cfg!(debug_assertions) && self.entries.len() <= 64 {
+            self.assert_totals();
+        }
         self.released.drop_expired(now);
         self.dropped.drop_expired(now);
         if self.entries.len() * 4 < self.index_by_key.capacity() {
@@ -500,6 +504,20 @@ impl Ledger {
             entries.shrink_to_fit();
             self.index_by_key.shrink_to_fit(|at| entries[*at as usize].index_hash());
         }
+    }
+
+    /// The totals are updated with each change. The memory limit, the lease count and the bound in the register rely on them.
+    fn assert_totals(&self) {
+        let entries = || self.entries.iter().map(|(_, entry)| entry);
+        let leases = || entries().filter(|entry| entry.is_lease());
+        assert_eq!(self.lease_count, leases().count());
+        assert_eq!(self.long_count, leases().filter(|lease| lease.copying == Copying::Original).count());
+        assert_eq!(self.copy_count, leases().filter(|lease| lease.is_copy()).count());
+        assert_eq!(self.unlimited_count, leases().filter(|lease| lease.until == NO_EXPIRY).count());
+        assert_eq!(self.indexed_count, entries().filter(|entry| entry.is_indexed).count());
+        assert_eq!(self.lease_bytes, leases().map(Entry::size_bytes).sum::<usize>());
+        assert_eq!(self.lease_bytes + self.other_bytes, entries().map(Entry::size_bytes).sum::<usize>());
+        assert!(leases().all(|lease| lease.until == NO_EXPIRY || lease.until <= self.latest_lease_end));
     }
 }
 

@@ -109,9 +109,11 @@ impl WaitQueueTotals {
 
     /// Updates the totals after one queue's `(waiters, bytes)` changed. Wrapping arithmetic makes the addition work for decreases too.
     pub fn update(&self, before: (u64, u64), after: (u64, u64)) {
-        self.waiter_count.fetch_add(after.0.wrapping_sub(before.0), Ordering::Relaxed);
+        let waiters = self.waiter_count.fetch_add(after.0.wrapping_sub(before.0), Ordering::Relaxed);
+        debug_assert!(waiters >= before.0, "the total includes the waiters of each queue");
         if after.1 != before.1 {
-            self.bytes.fetch_add(after.1.wrapping_sub(before.1), Ordering::Relaxed);
+            let bytes = self.bytes.fetch_add(after.1.wrapping_sub(before.1), Ordering::Relaxed);
+            debug_assert!(bytes >= before.1, "the total includes the bytes of each queue");
         }
     }
 }
@@ -182,8 +184,9 @@ impl QueueEntry {
         }
         let after = self.waiters_and_bytes();
         effects.gained_first_waiter = before.0 == 0 && after.0 > 0;
-        self.totals.update(before, after);
         self.update_timer(&mut effects, can_send);
+        // This comes last, because after a panic the totals must still have `before`.
+        self.totals.update(before, after);
         effects
     }
 

@@ -129,8 +129,9 @@ impl WaitQueues {
         }
         let call = request.call;
         entry.mailboxes.insert(call, CallMailbox::new(request.may_wait));
-        let effects =
-            self.apply_event(&mut shard, key, Event::Acquire(request), Some(call), true, now).unwrap_or_default();
+        let effects = self
+            .apply_event(&mut shard, key, Event::Acquire(request), Some(call), true, now)
+            .expect("the key has a queue");
         EnqueueResult { has_queue: true, effects, is_over_memory_limit }
     }
 
@@ -154,7 +155,7 @@ impl WaitQueues {
         let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
         entry.mailboxes.insert(call, CallMailbox::new(true));
         let event = Event::Requeue { request, position, undo };
-        Some(self.apply_event(&mut shard, key, event, Some(call), true, now).unwrap_or_default())
+        Some(self.apply_event(&mut shard, key, event, Some(call), true, now).expect("the key has a queue"))
     }
 
     /// Ask this under a shard's mutex. A concurrent `end_waits` then either sees the call that is added, or has already set its flag.

@@ -82,6 +82,7 @@ impl Registration {
 
     /// Replaces the latest reading with `register`, the reply to the request `trip`.
     pub fn read(&mut self, (register, roster_slot): (Register, Option<u16>), trip: RoundTrip, me: &str, grace_ms: u64) {
+        debug_assert!(trip.sent_at <= trip.replied_at, "the age of an entry counts from a reply to the next request");
         if !self.is_continued_by(&register, roster_slot, me) {
             self.unlisted = self.known_grantors().collect();
             self.others.clear();

@@ -135,9 +135,10 @@ impl CallTable {
         }
         let AcquireState { request, .. } = *self.by_id.remove(&id).expect(CALL_MISSING_MESSAGE);
         self.bytes -= request.size_bytes();
-        match self.by_caller.get_mut(&request.caller) {
-            Some(actor_calls) if actor_calls.count > 1 => actor_calls.count -= 1,
-            _ => drop(self.by_caller.remove(&request.caller)),
+        let actor_calls = self.by_caller.get_mut(&request.caller).expect("every call is counted for its caller");
+        actor_calls.count -= 1;
+        if actor_calls.count == 0 {
+            self.by_caller.remove(&request.caller);
         }
     }
 
