@@ -32,14 +32,14 @@ class Proof:
 
 CONFORMANCE = ("every_script", "claims", "denied_commands", "foreign_data")
 SCRIPTS = Proof("scripts", tuple(f"conformance::{name}" for name in CONFORMANCE))
-DAYS = Proof("days", ("process::invariants_hold",), (("LOCKGATE_DAYS", "8"),), cpu_s=300, limit_s=600)
+DAYS = Proof("days", ("process::invariants_hold",), (("LOCKGATE_RUNS", "8"),), cpu_s=300, limit_s=600)
 EXACT = Proof("exact models", ("conformance::exact",))
 MODES = Proof("modes", ("process::modes",), cpu_s=300, limit_s=600)
 SHARED_QUORUM = Proof("readers on a quorum", ("quorum::shared",))
 BATCHES = Proof("batches", ("conformance::batches",))
 SCRIPTED = ("busy_key", "fence", "lease_loss", "library_locks", "new_nodes", "panics", "recovery", "scripted", "stuck_locks")
 SCENARIOS = Proof("scenarios", tuple(f"process::{name}" for name in SCRIPTED))
-TWIN = Proof("twin", ("process::twin",), (("LOCKGATE_DAYS", "3"),), cpu_s=120)
+TWIN = Proof("twin", ("process::twin",), (("LOCKGATE_RUNS", "3"),), cpu_s=120)
 QUORUM = Proof("lives of a quorum", ("quorum::",), (("LOCKGATE_SEEDS", "15"),), cpu_s=120)
 FOR_LUA = [SCENARIOS, BATCHES, SCRIPTS, EXACT, TWIN, DAYS, MODES]
 QUORUM_FILES = ("key_state.lua", "lib/turns.lua")
@@ -60,7 +60,7 @@ def for_lua(file: str) -> list[Proof]:
 
 CRATES = ("core", "store", "node", "locks", "recovery", "libraries", "inspect", "engine")
 UNITS = [Proof("unit tests", (), program=f"lockgate_{crate}") for crate in CRATES]
-FEW_DAYS = Proof("days", ("process::invariants_hold", "process::modes"), (("LOCKGATE_DAYS", "3"),), cpu_s=120)
+FEW_DAYS = Proof("days", ("process::invariants_hold", "process::modes"), (("LOCKGATE_RUNS", "3"),), cpu_s=120)
 # What CI plays of days.
 MORE_DAYS = Proof("more days", ("process::invariants_hold",), cpu_s=300, limit_s=900)
 

@@ -459,9 +459,9 @@ fn assert_forms_used(counts: &RunStats, forms: &[RequestForm]) {
 }
 
 #[test]
-#[ignore = "prints the trace of the seed in LOCKGATE_DAY"]
+#[ignore = "prints the trace of the seed in LOCKGATE_SEED"]
 fn replay() {
-    let seed = env_number("LOCKGATE_DAY").expect("LOCKGATE_DAY names a seed");
+    let seed = env_number("LOCKGATE_SEED").expect("LOCKGATE_SEED names a seed");
     eprintln!("{}", run_seed(seed, true).0);
 }
 

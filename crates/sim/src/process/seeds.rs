@@ -9,20 +9,20 @@ use crate::env::env_number;
 /// A broken build fails on nearly every seed, so a test ends after this many, or after `LOCKGATE_FAILURES_MAX`.
 const DEFAULT_FAILURES_MAX: u64 = 20;
 
-/// `run_count` seeds of the kind that begins at `kind`, from `LOCKGATE_FIRST_DAY`.
+/// `run_count` seeds of the kind that begins at `kind`, from `LOCKGATE_FIRST_SEED`.
 pub fn seed_range(kind: u64, run_count: u64) -> Range<u64> {
-    let first = kind + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
+    let first = kind + env_number("LOCKGATE_FIRST_SEED").unwrap_or(0);
     first..first + run_count
 }
 
-/// How many runs a test makes: `LOCKGATE_DAYS`, or else `default`.
+/// How many runs a test makes: `LOCKGATE_RUNS`, or else `default`.
 pub fn run_count(default: u64) -> u64 {
-    env_number("LOCKGATE_DAYS").unwrap_or(default)
+    env_number("LOCKGATE_RUNS").unwrap_or(default)
 }
 
 /// Whether the tests make their default runs, of which they also check the totals.
 pub fn are_default_runs() -> bool {
-    env_number("LOCKGATE_DAYS").is_none() && env_number("LOCKGATE_FIRST_DAY").is_none()
+    env_number("LOCKGATE_RUNS").is_none() && env_number("LOCKGATE_FIRST_SEED").is_none()
 }
 
 /// Merges the results of `run` for each of `seeds`, and panics if any fails. `replay` is the test that prints a trace.
@@ -56,7 +56,7 @@ pub fn run_each<T: Send, Sum: Default + Send>(
     failed.sort_unstable();
     assert!(
         failed.is_empty(),
-        "seeds {failed:?} failed; LOCKGATE_DAY=n cargo test -p lockgate-sim {replay} -- --ignored --nocapture prints a trace"
+        "seeds {failed:?} failed; LOCKGATE_SEED=n cargo test -p lockgate-sim {replay} -- --ignored --nocapture prints a trace"
     );
     sum
 }

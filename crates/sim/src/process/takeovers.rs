@@ -197,7 +197,7 @@ fn locks_outlive_their_nodes() {
 }
 
 #[test]
-#[ignore = "prints the trace of the run that LOCKGATE_DAY names"]
+#[ignore = "prints the trace of the run that LOCKGATE_SEED names"]
 fn replay() {
-    run_seed(env_number("LOCKGATE_DAY").unwrap_or(0), true);
+    run_seed(env_number("LOCKGATE_SEED").unwrap_or(0), true);
 }

@@ -261,9 +261,9 @@ fn under_strict_no_lock_has_a_second_holder_on_a_cluster() {
 }
 
 #[test]
-#[ignore = "prints the trace of the seed in LOCKGATE_DAY; LOCKGATE_STRICT=1 turns that setting on"]
+#[ignore = "prints the trace of the seed in LOCKGATE_SEED; LOCKGATE_STRICT=1 turns that setting on"]
 fn replay() {
-    let seed = env_number("LOCKGATE_DAY").expect("LOCKGATE_DAY names a seed");
+    let seed = env_number("LOCKGATE_SEED").expect("LOCKGATE_SEED names a seed");
     let topology = Topology::ALL.into_iter().rfind(|topology| topology.first_seed() <= seed).expect("one begins at 0");
     let is_strict = env_number("LOCKGATE_STRICT") == Some(1);
     eprintln!("{:?}", with_world(seed, true, |world| run(world, topology, is_strict)));

@@ -29,7 +29,7 @@ const LIMIT: u64 = 3;
 const KEY_COUNT: usize = 2;
 /// How much longer than planned the clients act, so that the checks that faults excuse apply again.
 const EXTRA_TIME_MS: u64 = 4000;
-/// The number of runs of each kind, unless `LOCKGATE_DAYS` is set.
+/// The number of runs of each kind, unless `LOCKGATE_RUNS` is set.
 const DEFAULT_RUN_COUNT: u64 = 15;
 
 /// The share of its occasions on which each check must be enforced after a fault.
@@ -80,9 +80,9 @@ fn run_seeds(kind: u64, divisor: u64) -> CheckCounts<Check> {
 }
 
 #[test]
-#[ignore = "prints the trace of the seed in LOCKGATE_DAY"]
+#[ignore = "prints the trace of the seed in LOCKGATE_SEED"]
 fn replay() {
-    let seed = env_number("LOCKGATE_DAY").expect("LOCKGATE_DAY names a seed");
+    let seed = env_number("LOCKGATE_SEED").expect("LOCKGATE_SEED names a seed");
     eprintln!("{}", with_world(seed, true, run));
 }
 

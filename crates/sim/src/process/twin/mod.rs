@@ -34,7 +34,7 @@ use lockgate_config::{Config, RuleConfig};
 use lockgate_resp::protocol::args::args;
 use lockgate_store::is_restore_script_call;
 
-/// The number of runs unless `LOCKGATE_DAYS` is set.
+/// The number of runs unless `LOCKGATE_RUNS` is set.
 const DEFAULT_RUN_COUNT: u64 = 12;
 const FAILOVERS_PER_RUN: usize = 4;
 /// The one-way trips by which a restored expiry may differ from the twin's.
@@ -383,9 +383,9 @@ async fn run(world: Rc<World>) -> Verdicts {
     run.verdicts.take()
 }
 
-/// Prints the trace of the seed in `LOCKGATE_DAY`.
+/// Prints the trace of the seed in `LOCKGATE_SEED`.
 fn replay_seed<F: Future<Output = Verdicts>>(run: impl Fn(Rc<World>) -> F) {
-    let seed = env_number("LOCKGATE_DAY").expect("LOCKGATE_DAY names a seed");
+    let seed = env_number("LOCKGATE_SEED").expect("LOCKGATE_SEED names a seed");
     eprintln!("{:?}", with_world(seed, true, run));
 }
 
@@ -404,7 +404,7 @@ fn check_seeds<F: Future<Output = Verdicts>>(default_count: u64, replay: &str, r
 }
 
 #[test]
-#[ignore = "prints the trace of the seed in LOCKGATE_DAY"]
+#[ignore = "prints the trace of the seed in LOCKGATE_SEED"]
 fn replay() {
     replay_seed(run);
 }

@@ -234,7 +234,7 @@ async fn run(world: Rc<World>) -> Verdicts {
 }
 
 #[test]
-#[ignore = "prints the trace of the seed in LOCKGATE_DAY"]
+#[ignore = "prints the trace of the seed in LOCKGATE_SEED"]
 fn replay() {
     replay_seed(run);
 }
