@@ -5,6 +5,7 @@
 mod client;
 mod holds;
 mod nodes;
+mod races;
 mod scenarios;
 mod upstreams;
 
@@ -121,7 +122,13 @@ impl Run {
     }
 }
 
-async fn run(world: Rc<World>, topology: Topology, is_strict: bool) -> Totals {
+/// Sets up the upstream, and runs `scenario` beside its clock.
+async fn run_scenario(
+    world: Rc<World>,
+    topology: Topology,
+    is_strict: bool,
+    scenario: impl AsyncFnOnce(&Rc<Run>, &mut Rng) + 'static,
+) -> Rc<Run> {
     let rng = &mut Rng::with_seed(world.seed ^ 0x5791);
     // The checker of the other runs knows only one master.
     world.net.on_changes(|_, _| {});
@@ -153,31 +160,41 @@ async fn run(world: Rc<World>, topology: Topology, is_strict: bool) -> Totals {
             ticking.upstream.tick(&mut tick_rng);
         }
     });
-    let (faulty, mut rng) = (run.clone(), rng.fork());
+    let scenario_run = run.clone();
+    let mut scenario_rng = rng.fork();
     let faults = world.tasks.spawn_local(async move {
-        let (run, rng) = (&faulty, &mut rng);
-        // Outside a cluster, a master that has run for this long needs no guard at the first start.
-        ms(if rng.u8(..4) == 0 { 0 } else { STRICT_MAX_TTL_MS + 2000 }).await;
-        let node_count = [1, 2, 2, 3][rng.usize(..4)];
-        run.idle_node.set((node_count > 1 && rng.u8(..3) == 0).then_some(node_count - 1));
-        (0..node_count).for_each(|node_index| run.start_node(node_index, true));
-        run.await_grants(run.recovery_timeout()).await;
-        let spawn_client = |id| run.world.tasks.spawn_local(client::run_client(run.clone(), id, rng.fork()));
-        let keeper_count = if is_strict { 0 } else { client::KEEPER_COUNT };
-        let clients = (0..client::CLIENT_COUNT + keeper_count).map(spawn_client).collect();
-        if rng.u8(..3) == 0 {
-            run.inject_harmless_failures(rng).await;
-        } else {
-            run.may_have_guard.set(true);
-            run.inject_double_failures(rng).await;
-        }
-        run.world.is_finished.set(true);
-        run.world.join(clients).await;
+        scenario(&scenario_run, &mut scenario_rng).await;
+        scenario_run.world.is_finished.set(true);
     });
     world.join(vec![ticks, faults]).await;
     // A request that is under way keeps its node's memory, which `with_world` would take for a leak.
     run.upstream.crash_all();
     ms(DRAIN_MS).await;
+    run
+}
+
+async fn random_scenario(run: &Rc<Run>, rng: &mut Rng) {
+    // Outside a cluster, a master that has run for this long needs no guard at the first start.
+    ms(if rng.u8(..4) == 0 { 0 } else { STRICT_MAX_TTL_MS + 2000 }).await;
+    let node_count = [1, 2, 2, 3][rng.usize(..4)];
+    run.idle_node.set((node_count > 1 && rng.u8(..3) == 0).then_some(node_count - 1));
+    (0..node_count).for_each(|node_index| run.start_node(node_index, true));
+    run.await_grants(run.recovery_timeout()).await;
+    let spawn_client = |id| run.world.tasks.spawn_local(client::run_client(run.clone(), id, rng.fork()));
+    let keeper_count = if run.is_strict { 0 } else { client::KEEPER_COUNT };
+    let clients = (0..client::CLIENT_COUNT + keeper_count).map(spawn_client).collect();
+    if rng.u8(..3) == 0 {
+        run.inject_harmless_failures(rng).await;
+    } else {
+        run.may_have_guard.set(true);
+        run.inject_double_failures(rng).await;
+    }
+    run.world.is_finished.set(true);
+    run.world.join(clients).await;
+}
+
+async fn run(world: Rc<World>, topology: Topology, is_strict: bool) -> Totals {
+    let run = run_scenario(world, topology, is_strict, random_scenario).await;
     let holds = run.holds.borrow();
     let (guarded_runs, runs_with_second_holder) = ((run.guarded_calls.get() > 0).into(), holds.has_had_conflict.into());
     Totals { grants: holds.grant_count, endless_holds: holds.endless_count, guarded_runs, runs_with_second_holder }
@@ -217,32 +234,6 @@ fn by_default_no_lock_has_a_second_holder_on_sentinel() {
 #[test]
 fn by_default_no_lock_has_a_second_holder_on_a_cluster() {
     check(Topology::Cluster, false, 2);
-}
-
-/// In the first seed, it starts just after that slot has left a failed master. In the second, the round must not wait for a dead node.
-#[test]
-fn a_new_node_grants_nothing_in_a_slot_that_awaits_its_round() {
-    for seed in [2_008_420_101, 2_008_420_188] {
-        assert!(with_world(seed, false, |world| run(world, Topology::Cluster, false)).grants > 0);
-    }
-}
-
-/// The slot returns to a master that had none, and whose roster shows a round from before a rolling update.
-#[test]
-fn a_round_that_is_older_than_the_nodes_makes_none_of_them_missing() {
-    assert!(with_world(2_008_470_546, false, |world| run(world, Topology::Cluster, false)).grants > 0);
-}
-
-/// The slot of a register leaves its master, a node is killed, and the slot returns.
-#[test]
-fn a_former_register_causes_no_guard_when_its_slot_returns() {
-    assert!(with_world(2_008_480_082, false, |world| run(world, Topology::Cluster, true)).grants > 0);
-}
-
-/// Two slots bring rosters that list a killed node to two masters, while a lone node starts.
-#[test]
-fn a_new_node_waits_only_once_for_a_node_that_crashed_before_it() {
-    assert!(with_world(2_008_490_838, false, |world| run(world, Topology::Cluster, false)).grants > 0);
 }
 
 #[test]

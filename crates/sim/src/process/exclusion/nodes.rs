@@ -56,6 +56,11 @@ impl Run {
         (0..processes.len()).filter(|node_index| processes[*node_index].is_some()).collect()
     }
 
+    /// The `nodes.id` with which the node was last started.
+    pub fn id_of(&self, node_index: usize) -> String {
+        self.nodes.borrow()[node_index].id.clone()
+    }
+
     pub fn connect(&self, node_index: usize) -> Option<Connection> {
         self.world.processes.borrow().get(node_index)?.as_ref()?.connect()
     }

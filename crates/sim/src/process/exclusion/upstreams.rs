@@ -19,7 +19,7 @@ use crate::redis::server::{Snapshot, Succession};
 use lockgate_upstream::cluster::slot::Slot;
 
 /// The slots with locks: one has the first shard's roster, one its register, and one neither.
-const SLOTS: [usize; 3] = [first_slot_of(0), 3369, 1000];
+pub const SLOTS: [usize; 3] = [first_slot_of(0), 3369, 1000];
 /// Slots without locks that follow the first.
 const LOWEST_SLOTS: Range<usize> = 1..300;
 
@@ -287,6 +287,15 @@ impl Run {
         self.finish_move(cluster, slot, shard, rng).await;
     }
 
+    /// The master of `shard` restarts without its data while it imports `slot`.
+    pub async fn restart_target_during_move(&self, cluster: &Cluster, slot: usize, shard: usize, rng: &mut Rng) {
+        migrate_keys(cluster, slot, shard, rng).await;
+        self.fail_cluster_master(cluster, cluster.master(shard), Failure::Restart { keeps_data: false }, 1200, rng)
+            .await;
+        ms(1500).await;
+        self.finish_move(cluster, slot, shard, rng).await;
+    }
+
     /// Returns the shard that imports the slot.
     async fn begin_move(&self, cluster: &Cluster, slot: usize, rng: &mut Rng) -> usize {
         let shard = (cluster.shard_of(slot) + rng.usize(1..SHARDS.end)) % SHARDS.end;
@@ -296,7 +305,7 @@ impl Run {
         shard
     }
 
-    async fn finish_move(&self, cluster: &Cluster, slot: usize, shard: usize, rng: &mut Rng) {
+    pub async fn finish_move(&self, cluster: &Cluster, slot: usize, shard: usize, rng: &mut Rng) {
         let source = cluster.master(cluster.shard_of(slot));
         migrate_keys(cluster, slot, shard, rng).await;
         cluster.claim(shard, slot);
