@@ -45,6 +45,7 @@ limits! {
 fn the_manual_states_every_limit() {
     let pages = [
         include_str!("../../../docs/reference/failure-cases.md"),
+        include_str!("../../../docs/deploy/clusters.md"),
         include_str!("../../../docs/contributing/internals/corner-cases.md"),
     ];
     let text = pages.join(" ").split_whitespace().collect::<Vec<_>>().join(" ");
