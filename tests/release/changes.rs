@@ -13,6 +13,9 @@ pub fn added_variable(config: &str) -> Option<(&'static str, String)> {
     (db != 0 && !settings.contains_key("default_db")).then(|| ("LOCKGATE_DEFAULT_DB", db.to_string()))
 }
 
+/// The start of each line of the latest release's interface that today's build lacks, apart from its settings.
+const CHANGED_FACTS: &[&str] = &[];
+
 pub fn is_changed_setting(name: &str, value: &str) -> bool {
     EARLIER_DEFAULTS.contains(&(name, value)) || UNLISTED_SETTINGS.contains(&name)
 }
@@ -20,8 +23,6 @@ pub fn is_changed_setting(name: &str, value: &str) -> bool {
 /// Whether today's build lacks this fact of the latest release's interface on purpose.
 pub fn is_changed_fact(fact: &str) -> bool {
     let setting = fact.strip_prefix("setting ").and_then(|setting| setting.split_once(" = "));
-    // A label that may name a person or one key is now `*`.
-    let has_guessed_label = fact.starts_with("metric lockgate_profile_") && fact.contains(" kind=");
-    let counts_format_1 = fact.starts_with("metric ") && fact.contains("format_1");
-    has_guessed_label || counts_format_1 || setting.is_some_and(|(name, value)| is_changed_setting(name, value))
+    CHANGED_FACTS.iter().any(|start| fact.starts_with(start))
+        || setting.is_some_and(|(name, value)| is_changed_setting(name, value))
 }

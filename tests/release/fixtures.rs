@@ -11,7 +11,7 @@ pub struct Fixtures(PathBuf);
 
 impl Release {
     pub fn fixtures(&self) -> Fixtures {
-        Fixtures(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/release/format-{}", self.format)))
+        Fixtures(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/release").join(self.folder))
     }
 }
 

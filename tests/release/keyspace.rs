@@ -190,8 +190,9 @@ fn try_store(release: &Release, build: &Build, topology: Topology) -> Option<Val
         };
         let is_settled = |dump: &Value| has_locks(dump) && has_groups(dump);
         let has_mark = |dump: &Value| {
-            let roster = dump["keys"].as_object().unwrap().iter().find(|(key, _)| companion_kind(key) == Some("nodes"));
-            roster.is_some_and(|(_, roster)| roster["value"].as_object().unwrap().keys().any(|field| is_mark(field)))
+            let mut rosters =
+                dump["keys"].as_object().unwrap().iter().filter(|(key, _)| companion_kind(key) == Some("nodes"));
+            rosters.any(|(_, roster)| roster["value"].as_object().unwrap().keys().any(|field| is_mark(field)))
         };
         let is_complete = match topology {
             Topology::Quorum => dumps.iter().all(is_settled),
@@ -312,9 +313,19 @@ pub fn a_recovery_waits_for_the_node_in_a_stored_roster(release: &Release) {
 
 pub fn the_leases_in_the_mark_of_a_crashed_node_count_as_unprotected(release: &Release) {
     let (servers, url) = Topology::Single.start();
-    restore(&servers, release.fixtures().read_json(&Topology::Single.fixture())["servers"].as_array().unwrap());
+    let mut stored = release.fixtures().read_json(&Topology::Single.fixture());
+    let roster = stored["servers"][0]["keys"]["lockgate:nodes"]["value"].as_object_mut().unwrap();
+    roster.iter_mut().filter(|(field, _)| is_mark(field)).for_each(|(_, mark)| postpone_ends(mark));
+    restore(&servers, stored["servers"].as_array().unwrap());
     let node = Build::today().serve(&url, "nodes = { heartbeat = '200ms', timeout = '1s' }");
     await_reply(&node, "LOCK.HEALTH", |health| health.field("unprotected_locks").int() > 0);
+}
+
+/// From 0.6.0, a mark counts an endless lease for an hour only. This adds a century to its two times.
+fn postpone_ends(mark: &mut Value) {
+    let mut numbers: Vec<i64> = mark.as_str().unwrap().split(' ').map(|word| word.parse().unwrap()).collect();
+    numbers.iter_mut().skip(3).step_by(2).take(2).for_each(|until_unix_ms| *until_unix_ms += CENTURY);
+    *mark = json!(numbers.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "));
 }
 
 /// The kind of a companion key, such as `q` for `lockgate:q:job`; `None` for a user's key.

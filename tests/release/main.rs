@@ -1,6 +1,6 @@
 //! Compatibility with the releases: what each of them stored still opens, and the latest one's interface and nodes still work with today's.
 //!
-//! The files in `release/format-N/` were written by those commits and must never be edited. These tests use only the binary, so that no
+//! The files in `release/format-*/` were written by those commits and must never be edited. These tests use only the binary, so that no
 //! change of the code can adjust them by accident.
 
 #![allow(clippy::unwrap_used)]
@@ -15,23 +15,35 @@ mod recovery;
 mod stopped_node;
 mod two_nodes;
 
-/// The format of the data that a release stored.
 pub struct Release {
+    /// The `N` of version `0.N.0`.
+    minor: u32,
+    /// The format of the data that it stored.
     format: i64,
+    /// The folder of its fixtures.
+    folder: &'static str,
 }
 
-/// `scripts/build-released.sh` reads this line.
-const LATEST_COMMIT: &str = "28e20477";
-const LATEST: Release = Release { format: 5 };
+const RELEASES: &[Release] = &[
+    Release { minor: 1, format: 1, folder: "format-1" },
+    Release { minor: 2, format: 2, folder: "format-2" },
+    Release { minor: 3, format: 3, folder: "format-3" },
+    Release { minor: 4, format: 4, folder: "format-4" },
+    Release { minor: 5, format: 5, folder: "format-5" },
+    Release { minor: 6, format: 5, folder: "format-5-0.6.0" },
+];
 
-/// Makes a test of each function, which it calls for every format from the given one on.
+/// `scripts/build-released.sh` reads this line.
+const LATEST_COMMIT: &str = "8e36f6e2";
+
+/// Makes a test of each function, which it calls for every release from the given minor version on.
 macro_rules! stored_since {
     ($($first:literal => $module:ident::$test:ident,)*) => {$(
         #[test]
         fn $test() {
-            for format in $first..=LATEST.format {
-                println!("format {format}");
-                $module::$test(&Release { format });
+            for release in RELEASES.iter().filter(|release| release.minor >= $first) {
+                println!("{}", release.folder);
+                $module::$test(release);
             }
         }
     )*};
@@ -50,6 +62,7 @@ stored_since! {
     3 => stopped_node::a_stored_family_is_detected_from_its_first_acquire,
     3 => stopped_node::the_leases_that_a_released_node_stored_are_restored,
     4 => stopped_node::a_stored_wide_family_covers_a_new_name,
+    6 => stopped_node::a_forgotten_family_stays_forgotten,
 }
 
 #[test]
@@ -61,9 +74,10 @@ fn todays_packages_work_with_a_released_node() {
 }
 
 #[test]
-#[ignore = "lets the released binary write the fixtures of its format"]
+#[ignore = "lets the released binary write its fixtures"]
 fn record_fixtures() {
-    files::record(&LATEST);
-    keyspace::record(&LATEST);
-    stopped_node::record(&LATEST);
+    let latest = RELEASES.last().unwrap();
+    files::record(latest);
+    keyspace::record(latest);
+    stopped_node::record(latest);
 }

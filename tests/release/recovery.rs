@@ -1,6 +1,6 @@
 //! A released node and today's protect their locks together.
 
-use crate::builds::{Build, await_nodes, both_orders, format_of, stop};
+use crate::builds::{Build, await_nodes, both_orders, stop};
 use crate::two_nodes::await_reply;
 use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, eventually};
 
@@ -94,10 +94,6 @@ fn either_build_passes_its_leases_to_the_other_when_it_stops() {
         let held = [Locks::take(&staying, "ann"), Locks::take(&leaving, "bob")];
         stop(leaving);
         await_nodes(&staying, 1);
-        // The release reads the leases of a newer node from the upstream, within a second of its stop.
-        if format_of(&staying) == 4 {
-            staying.await_log("took over the leases that a stopped node has stored");
-        }
 
         server.restart_empty();
         eventually("the inherited locks are back without a client's call", || {

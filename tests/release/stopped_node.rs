@@ -1,6 +1,6 @@
-//! What the last node leaves on the upstream when it stops: the families that it has detected, and the names of its locks.
+//! What the last node leaves on the upstream when it stops: the families that it has detected or forgotten, and the names of its locks.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::Release;
 use crate::builds::{Build, stop};
@@ -15,14 +15,18 @@ const CONFIG: &str = "max_ttl = '876000h'\n\
 const LOCKS: [&str; 4] = ["job", "lock:plain", "order:2", "pr/1"];
 /// The pattern that a node makes of several names that differ in more than an ID.
 const WIDE_FAMILY: &str = "mailbox:*";
+const FORGOTTEN_FAMILY: &str = "reset:*";
 
 pub fn record(release: &Release) {
     let server = RedisServer::start();
     let node = Build::released().serve(&server.url(), CONFIG);
     let mut wire = node.wire();
-    wire.run(&format!("SET order:1 {TOKEN} NX PX 600000"));
-    assert_eq!(wire.call(&["EVAL", RELEASE_SCRIPT, "1", "order:1", TOKEN]), b":1\r\n");
-    await_family(&node, "order:*");
+    for (key, family) in [("order:1", "order:*"), ("reset:1", FORGOTTEN_FAMILY)] {
+        wire.run(&format!("SET {key} {TOKEN} NX PX 600000"));
+        assert_eq!(wire.call(&["EVAL", RELEASE_SCRIPT, "1", key, TOKEN]), b":1\r\n");
+        await_family(&node, family);
+    }
+    assert_eq!(wire.run(&format!("LOCK.FORGET {FORGOTTEN_FAMILY}")), Reply::Int(1));
     for name in ["ann", "bob", "cat", "dan", "eve"] {
         let key = format!("mailbox:{name}@mail.{name}");
         wire.run(&format!("SET {key} {TOKEN} NX PX 600000"));
@@ -44,13 +48,17 @@ pub fn record(release: &Release) {
 }
 
 fn serve_after_stop(release: &Release) -> (RedisServer, Lockgate) {
+    serve_on(release.fixtures().read_json(FIXTURE))
+}
+
+fn serve_on(mut stored: Value) -> (RedisServer, Lockgate) {
     let server = RedisServer::start();
-    let mut stored = release.fixtures().read_json(FIXTURE);
-    // A family is forgotten after 30 days without a lock, so its time of use becomes the present.
+    // A family is forgotten after 30 days without a lock, and so is a tombstone. Their times become the present.
     let now_s = server.wire().run("TIME").items()[0].text();
     let detected = stored["keys"]["lockgate:detected"]["value"].as_object_mut().unwrap();
-    for (_, used_at_s) in detected.iter_mut().filter(|(field, _)| field.starts_with("family:")) {
-        *used_at_s = json!(now_s);
+    let has_time = |field: &str| field.starts_with("family:") || field.starts_with("forgotten:");
+    for (_, at_s) in detected.iter_mut().filter(|(field, _)| has_time(field)) {
+        *at_s = json!(now_s);
     }
     restore(std::slice::from_ref(&server), &[stored]);
     let node = Build::today().serve(&server.url(), CONFIG);
@@ -69,6 +77,16 @@ pub fn a_stored_wide_family_covers_a_new_name(release: &Release) {
     await_family(&node, WIDE_FAMILY);
     assert_eq!(node.wire().run(&format!("SET mailbox:zoe@example.org {TOKEN} NX PX 600000")).text(), "OK");
     await_reply(&node, "LOCK.LIST 0 MATCH mailbox:* COUNT 1000", |page| page.items()[1].items().len() == 1);
+}
+
+pub fn a_forgotten_family_stays_forgotten(release: &Release) {
+    let mut stored = release.fixtures().read_json(FIXTURE);
+    // A node that had missed `LOCK.FORGET` has stored the family again.
+    stored["keys"]["lockgate:detected"]["value"][format!("family:0:{FORGOTTEN_FAMILY}")] = json!("0");
+    let (_server, node) = serve_on(stored);
+    await_family(&node, "order:*");
+    let families = node.wire().run("LOCK.STATS").field("detected_families");
+    assert!(!families.items().contains(&Reply::bulk(FORGOTTEN_FAMILY)), "{families:?}");
 }
 
 pub fn the_leases_that_a_released_node_stored_are_restored(release: &Release) {

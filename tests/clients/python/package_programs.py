@@ -644,10 +644,6 @@ def log_reconnections_and_losses():
     eventually(lambda: any(message.startswith("WARNING the lock 'logged\\n' is lost") for message in messages))
 
 
-# `make test-release` runs these programs on the latest release, which has no elections.
-if client.execute_command("LOCK.NODES")[0][b"version"] == b"0.5.0":
-    checks.remove(pass_on_the_result_or_error_of_a_leader_unless_it_has_lost)
-
 for function in checks:
     print(function.__name__, flush=True)
     function()

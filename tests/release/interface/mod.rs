@@ -3,6 +3,7 @@
 mod async_and_detection;
 mod modes_and_freezes;
 mod profile;
+mod standbys_and_steps;
 mod unprotected;
 
 use serde_json::Value;
@@ -124,6 +125,7 @@ fn collect(build: &Build) -> BTreeSet<String> {
     async_and_detection::collect(&mut facts, build);
     unprotected::collect(&mut facts, build);
     profile::collect(&mut facts, build);
+    standbys_and_steps::collect(&mut facts, build);
     facts.0
 }
 
