@@ -6,6 +6,7 @@ mod docs;
 mod documented_user;
 pub mod driver;
 mod entry;
+mod programs;
 mod run;
 mod shared_connection;
 mod table;
@@ -13,6 +14,7 @@ mod table;
 /// These need Java or Go, so only `make test-all` runs them.
 mod other_languages {
     use super::entry::Entry;
+    use super::programs::compare;
     use super::run::check_clients;
     use super::shared_connection::check_libraries;
     use lockgate_testkit::upstream::UpstreamKind;
@@ -64,6 +66,26 @@ mod other_languages {
     #[test]
     fn tasks_share_a_connection_in_front_of_a_quorum() {
         check_libraries(UpstreamKind::Quorum);
+    }
+
+    #[test]
+    fn programs_get_only_the_errors_of_redis_on_one_server() {
+        compare(UpstreamKind::OneServer);
+    }
+
+    #[test]
+    fn programs_get_only_the_errors_of_redis_under_sentinel() {
+        compare(UpstreamKind::Sentinel);
+    }
+
+    #[test]
+    fn programs_get_only_the_errors_of_redis_on_a_cluster() {
+        compare(UpstreamKind::Cluster);
+    }
+
+    #[test]
+    fn programs_get_only_the_errors_of_redis_on_a_quorum() {
+        compare(UpstreamKind::Quorum);
     }
 
     #[test]

@@ -116,6 +116,8 @@ func (s goRedisSession) run(ctx context.Context, verb string, args []string) (an
 		return client.Do(ctx, "LOCK.ACQUIRE", key, owner, "TTL", leaseMs).Int64()
 	case "release":
 		return client.Do(ctx, "LOCK.RELEASE", key, args[1]).Int64()
+	case "work":
+		return work(ctx, client, args[0], args[1])
 	default:
 		return nil, fmt.Errorf("unknown request %s", verb)
 	}

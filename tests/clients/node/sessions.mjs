@@ -1,14 +1,16 @@
-// ioredis and node-redis with their default settings. tests/upstream/client_libraries/driver.rs describes the requests.
+// ioredis, BullMQ and node-redis with their default settings. tests/upstream/client_libraries/driver.rs describes the requests.
 
 import { createInterface } from "node:readline";
 import { Cluster, Redis } from "ioredis6";
 import { createClient, createCluster, createSentinel } from "redis";
+import { bullmqProgram, ioredisProgram } from "./programs.mjs";
 
 // Longer than any test, so that a slow machine ends no lock.
 const LEASE_MS = "1200000";
 const UNLOCK_SCRIPT = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
 const sessions = new Map();
+const programs = new Map();
 // A call that an error concerns fails too.
 const ignore = () => {};
 
@@ -21,7 +23,13 @@ async function connectIoredis(mode, name, addresses) {
     };
     const client = create[mode]().on("error", ignore);
     await client.ping();
-    return (_, ...words) => client.call(...words);
+    return client;
+}
+
+/** BullMQ makes its own ioredis clients, except for a cluster. */
+function bullmqConnection(mode, name, addresses) {
+    if (mode === "cluster") return new Cluster(addresses).on("error", ignore);
+    return mode === "sentinel" ? { sentinels: addresses, name } : addresses[0];
 }
 
 async function connectNodeRedis(mode, name, addresses) {
@@ -38,13 +46,23 @@ async function connectNodeRedis(mode, name, addresses) {
     return (_, ...words) => client.sendCommand(words);
 }
 
-async function run(session, verb, ...args) {
-    if (verb === "connect") {
-        const [library, mode, name, ...listed] = args;
-        const addresses = listed.map((address) => address.split(":")).map(([host, port]) => ({ host, port: Number(port) }));
-        sessions.set(session, await (library === "ioredis" ? connectIoredis : connectNodeRedis)(mode, name, addresses));
-        return "OK";
+async function connect(session, library, mode, name, ...listed) {
+    const addresses = listed.map((address) => address.split(":")).map(([host, port]) => ({ host, port: Number(port) }));
+    if (library === "BullMQ") {
+        programs.set(session, bullmqProgram(bullmqConnection(mode, name, addresses)));
+    } else if (library === "ioredis") {
+        const client = await connectIoredis(mode, name, addresses);
+        sessions.set(session, (_, ...words) => client.call(...words));
+        programs.set(session, ioredisProgram(client));
+    } else {
+        sessions.set(session, await connectNodeRedis(mode, name, addresses));
     }
+    return "OK";
+}
+
+async function run(session, verb, ...args) {
+    if (verb === "connect") return connect(session, ...args);
+    if (verb === "work") return programs.get(session)(...args);
     const [key, value] = args;
     const words = {
         set: ["SET", key, value],
@@ -58,11 +76,16 @@ async function run(session, verb, ...args) {
     return verb.endsWith("lock") ? Boolean(reply) : [reply].flat().map(String).join(" ");
 }
 
+function describe(error) {
+    if (error instanceof AggregateError) return error.errors.map(describe).join("\t");
+    return `${error.constructor.name}: ${error.message.replaceAll("\n", " ")}`;
+}
+
 for await (const line of createInterface({ input: process.stdin })) {
     const [session, ...request] = line.split(" ");
     run(session, ...request).then(
         (reply) => console.log(`${session} ${reply}`),
-        (error) => console.log(`${session} error ${error.constructor.name}: ${error.message.replaceAll("\n", " ")}`),
+        (error) => console.log(`${session} error ${describe(error)}`),
     );
 }
 process.exit(0);

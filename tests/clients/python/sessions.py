@@ -3,15 +3,18 @@
 import os
 import sys
 import threading
+from functools import partial
 
 import glide_sync
 import redis
+from redis_py_program import Program
 
 # Longer than any test, so that a slow machine ends no lock.
 LEASE_MS = "1200000"
 UNLOCK_SCRIPT = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
 
 sessions = {}
+programs = {}
 output = threading.Lock()
 # GLIDE logs to standard output.
 replies = os.fdopen(os.dup(sys.stdout.fileno()), "w")
@@ -25,17 +28,18 @@ def connect_redis_py(mode, master, addresses):
         # By default, a client that is idle during a stop knows only the nodes of its last slot map.
         nodes = [redis.cluster.ClusterNode(*address) for address in addresses]
         reads = redis.cluster.LoadBalancingStrategy.ROUND_ROBIN if mode == "cluster-replica" else None
-        cluster = redis.RedisCluster(startup_nodes=nodes, dynamic_startup_nodes=False, load_balancing_strategy=reads)
-
-        def call(key, *words):
-            # The client finds the keys only of commands that it knows.
-            return cluster.execute_command(*words, target_nodes=cluster.get_node_from_key(key) if "." in words[0] else None)
-
-        return call
+        return redis.RedisCluster(startup_nodes=nodes, dynamic_startup_nodes=False, load_balancing_strategy=reads)
     else:
         client = redis.Redis(*addresses[0])
     client.ping()
-    return lambda _, *words: client.execute_command(*words)
+    return client
+
+
+def call_redis_py(client: redis.Redis | redis.RedisCluster, key: str, *words: str) -> object:
+    # A cluster client finds the keys only of commands that it knows.
+    if isinstance(client, redis.RedisCluster) and "." in words[0]:
+        return client.execute_command(*words, target_nodes=client.get_node_from_key(key))
+    return client.execute_command(*words)
 
 
 def connect_glide(mode, addresses):
@@ -63,8 +67,15 @@ def run(session, verb, *args):
     if verb == "connect":
         library, mode, master, *listed = args
         addresses = [(host, int(port)) for host, port in (address.split(":") for address in listed)]
-        sessions[session] = connect_redis_py(mode, master, addresses) if library == "redis-py" else connect_glide(mode, addresses)
+        if library == "redis-py":
+            client = connect_redis_py(mode, master, addresses)
+            sessions[session] = partial(call_redis_py, client)
+            programs[session] = Program(client)
+        else:
+            sessions[session] = connect_glide(mode, addresses)
         return "OK"
+    if verb == "work":
+        return str(programs[session].work(*args)).lower()
     key, value = args
     words = {
         "set": ("SET", key, value),

@@ -9,6 +9,10 @@
 //! | `cached KEY` | the value, through rueidis' cache |
 //! | `lock KEY TOKEN`, `unlock KEY TOKEN` | `true` or `false`, from Redisson's `RLock` or from `SET NX` and a script |
 //! | `acquire KEY OWNER`, `release KEY OWNER` | the number or `null`, from `LOCK.ACQUIRE` and `LOCK.RELEASE` |
+//! | `work PREFIX ROUND` | `true`, or `false` if a lock or a job's result did not come in time; tabs separate several errors |
+//!
+//! `work` does one round of the program of ioredis, BullMQ, redis-py, go-redis or Redisson. Its locks have new names, which contain
+//! `:mutex:`, and its writes may be repeated, so that a round which fails does not spoil the next one.
 
 use super::table::Setup;
 use lockgate_testkit::tools;
@@ -36,7 +40,7 @@ impl Drivers {
         match setup.client {
             "go-redis" | "rueidis" => go,
             "redis-py" | "GLIDE" => python,
-            "ioredis" | "node-redis" => node,
+            "ioredis" | "BullMQ" | "node-redis" => node,
             _ => java,
         }
     }

@@ -134,6 +134,6 @@ fn await_replicas(upstream: &Upstream, topology: UpstreamKind) {
     assert_eq!(master.run(&format!("WAIT {count} 15000")), Reply::Int(count));
 }
 
-fn addresses_in(url: &str) -> Vec<SocketAddr> {
+pub fn addresses_in(url: &str) -> Vec<SocketAddr> {
     url.split(['/', ',']).filter_map(|part| part.parse().ok()).collect()
 }

@@ -65,4 +65,9 @@ final class RedissonSession implements Session {
         CommandAsyncExecutor executor = ((Redisson) redisson).getCommandExecutor();
         return executor.get(executor.writeAsync(key, StringCodec.INSTANCE, new RedisCommand<Long>("LOCK.RELEASE"), key, owner));
     }
+
+    @Override
+    public boolean work(String prefix, String round) {
+        return RedissonProgram.work(redisson, prefix, round);
+    }
 }

@@ -34,4 +34,9 @@ interface Session {
 
     /** Sends LOCK.RELEASE. */
     Long release(String key, String owner);
+
+    /** Does one round of the client's program, and returns whether it has finished. */
+    default boolean work(String prefix, String round) {
+        throw new UnsupportedOperationException("this client has no program");
+    }
 }

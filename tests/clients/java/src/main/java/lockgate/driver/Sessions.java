@@ -42,6 +42,7 @@ final class Sessions {
             case "unlock" -> String.valueOf(session.unlock(args.get(0), args.get(1)));
             case "acquire" -> String.valueOf(session.acquire(args.get(0), args.get(1)));
             case "release" -> String.valueOf(session.release(args.get(0), args.get(1)));
+            case "work" -> String.valueOf(session.work(args.get(0), args.get(1)));
             default -> "error unknown request " + verb;
         };
     }
