@@ -1,4 +1,4 @@
--- Restores records on a master that may have lost them. crates/core/src/recovery/decision.rs decides what to write.
+-- Restores records on a master that may have lost them. crates/recovery/src/logic/restore/decision.rs decides what to write.
 -- KEYS: lock 1 … n, and last their counter if there is one. After a single lock, the keys of lib/group_hold.lua may follow.
 -- ARGV: 1 if there is a counter, then for each lock:
 --   its record's number, so that nothing happens once the counter has reached it (0 for no such limit)

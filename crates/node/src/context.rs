@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use lockgate_core::detect::TokenForm;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::recovery::register::GrantorState;
-use lockgate_store::{KeyLayout, Store};
+use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
 use lockgate_upstream::confirmation::MasterConfirmation;
 
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
-use crate::peers::{LocalNode, Membership, PeerRpc, run_name};
+use crate::peers::{LocalNode, Membership, PeerRpc};
 use crate::sessions::Sessions;
 use crate::settings::LockSettings;
 use crate::tasks::BackgroundTasks;
@@ -64,12 +63,7 @@ fn new_store(
     me: &LocalNode,
     token_form_of: impl Fn(&LockKey) -> Option<TokenForm> + Send + Sync + 'static,
 ) -> Arc<Store> {
-    let mut leases = settings.lease_registry(token_form_of).with_url_db(settings.url_db);
-    if settings.has_register() {
-        let (name, is_cluster) = (run_name(&me.id, me.run_id), settings.key_layout == KeyLayout::BySlot);
-        let state = GrantorState::new(name, settings.failover.grace_ms, settings.is_strict(), is_cluster);
-        leases = leases.with_grantor_state(state);
-    }
+    let leases = settings.lease_registry(token_form_of).with_url_db(settings.url_db);
     let store = Store::new(me.id.clone(), settings.clock.clone(), settings.queue_ttl_ms())
         .with_key_layout(settings.key_layout)
         .with_lease_registry(leases);

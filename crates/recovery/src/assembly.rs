@@ -8,11 +8,13 @@ use lockgate_node::Node;
 use crate::context::RecoveryContext;
 use crate::index_requests::IndexRequests;
 use crate::messages::RecoveryPeers;
+use crate::register::gate::require_permits;
 use crate::register::registrars::Registrars;
 use crate::status::RecoveryState;
 
 pub fn assemble(node: &Arc<Node>, locks: &Locks) -> RecoveryContext {
-    let state = Arc::new(RecoveryState::new(node.clone()));
+    let grant_gate = require_permits(node);
+    let state = Arc::new(RecoveryState::new(node.clone(), grant_gate.clone()));
     let peers = Arc::new(RecoveryPeers::new(node.clone(), state.clone(), locks.tables.wait_queues.clone()));
     RecoveryContext {
         node: node.clone(),
@@ -21,6 +23,7 @@ pub fn assemble(node: &Arc<Node>, locks: &Locks) -> RecoveryContext {
         registrars: Registrars::new(&node.settings, &peers.own_name()),
         lease_index: IndexRequests::default(),
         former_homes: Default::default(),
+        grant_gate,
         peers,
         state,
     }

@@ -13,8 +13,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lockgate_config::url::Address;
-use lockgate_core::recovery::register::is_reconciled_in;
-use lockgate_store::recovery::MasterConnection;
 use lockgate_store::{ErrorKind, StoreError};
 use lockgate_upstream::epoch::{MasterIdentity, StartWait};
 use lockgate_upstream::lock_masters::LockMaster;
@@ -23,6 +21,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::context::RecoveryContext;
+use crate::logic::register::is_reconciled_in;
+use crate::storage::MasterConnection;
 
 /// How often a master that has not answered is asked again, and the roster is read during the wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

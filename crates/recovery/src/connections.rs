@@ -3,14 +3,15 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use lockgate_core::recovery::{CounterId, RecoveryStep, Roster, RoundTrip};
+use lockgate_core::recovery::{CounterId, RecoveryStep};
 use lockgate_store::StoreError;
-use lockgate_store::recovery::{DigestsChange, MasterConnection, StepOutcome};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::epoch::MasterIdentity;
 use lockgate_upstream::links::ServerLinks;
 
 use crate::context::RecoveryContext;
+use crate::logic::{Roster, RoundTrip};
+use crate::storage::{DigestsChange, MasterConnection, StepOutcome};
 
 /// A node shows no progress while it waits for the importer, so that wait is limited to this fraction of `failover.grace`.
 const IMPORTER_TIMEOUT_DIVISOR: u64 = 4;

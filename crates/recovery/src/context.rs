@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{Roster, Unprotected};
+use lockgate_core::recovery::Unprotected;
 use lockgate_locks::holds::KeepaliveRegistry;
 use lockgate_node::Node;
 use lockgate_node::peers::RPC_TIMEOUT;
@@ -16,7 +16,9 @@ use parking_lot::Mutex;
 
 use crate::former_homes::FormerHomes;
 use crate::index_requests::IndexRequests;
+use crate::logic::Roster;
 use crate::messages::RecoveryPeers;
+use crate::register::gate::RegisterGate;
 use crate::register::registrars::Registrars;
 use crate::status::RecoveryState;
 
@@ -32,6 +34,8 @@ pub struct RecoveryContext {
     pub master_confirmation: Arc<MasterConfirmation>,
     pub registrars: Registrars,
     pub lease_index: IndexRequests,
+    /// `None` if this node keeps no register.
+    pub(super) grant_gate: Option<Arc<RegisterGate>>,
     pub(super) former_homes: Mutex<FormerHomes>,
 }
 

@@ -9,16 +9,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::recovery::{HeldLeases, LeaseCount, Roster};
 use lockgate_node::Node;
 use lockgate_store::StoreError;
-use lockgate_store::recovery::read_roster;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 use tokio::time::Instant;
 
 use crate::context::RecoveryContext;
+use crate::logic::{HeldLeases, LeaseCount, Roster};
+use crate::storage::read_roster;
 use crate::successor::{Indexes, Successor};
 use crate::takeover_requests::Request;
 

@@ -4,9 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lockgate_core::domain::{FastMap, MonotonicTime};
-use lockgate_core::recovery::{
-    CounterId, Cutoffs, DIGEST_BYTES, ExcludedSlots, Phase, Roster, RoundTrip, SlotSet, Trust,
-};
+use lockgate_core::recovery::{CounterId, ExcludedSlots, SlotSet};
 use lockgate_node::Node;
 use lockgate_store::StoreError;
 use lockgate_telemetry::events::SystemEvent;
@@ -18,7 +16,10 @@ use tokio::time::Instant;
 use crate::cold_start::{log_wait, rejoin_deadline, was_recovered};
 use crate::connections::{Connections, verify};
 use crate::context::RecoveryContext;
-use crate::logic::{DigestList, EpochFacts, Outcome, Participant, Preparation, RecordSelection, RoundTarget};
+use crate::logic::restore::{Cutoffs, DIGEST_BYTES, Trust};
+use crate::logic::{
+    DigestList, EpochFacts, Outcome, Participant, Phase, Preparation, RecordSelection, Roster, RoundTarget, RoundTrip,
+};
 use crate::lookup::is_roster_refused;
 use crate::records::{all_records, highest_numbers};
 use crate::restorer::Restorer;

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use lockgate_core::recovery::SlotSet;
-use lockgate_core::recovery::register::register_fields;
 use lockgate_store::StoreError;
-use lockgate_store::recovery::{delete_roster, delete_roster_fields, read_roster};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::lock_masters::KeyRange;
@@ -15,7 +13,9 @@ use lockgate_upstream::router::Router;
 use tokio::time::Instant;
 
 use crate::context::RecoveryContext;
+use crate::logic::register::register_fields;
 use crate::masters::wait_until_in_use;
+use crate::storage::{delete_roster, delete_roster_fields, read_roster};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Until then, a node with an older map may still write there.

@@ -1,10 +1,10 @@
 //! Passes the requests of other tasks to the writer of this node's lease indexes, and its status back to them.
 
-use lockgate_core::recovery::{IndexDetail, IndexManifest};
+use lockgate_core::recovery::IndexDetail;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::ordered_watch as watch;
 
-use crate::logic::IndexState;
+use crate::logic::{IndexManifest, IndexState};
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct IndexRequest {

@@ -3,15 +3,17 @@
 use std::rc::Rc;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{ChunkWriter, EncodedChunk, IndexDetail, IndexManifest, STORED_CHUNKS_MAX, SlotSet};
+use lockgate_core::recovery::{ChunkWriter, EncodedChunk, IndexDetail, SlotSet};
 use lockgate_store::StoreError;
-use lockgate_store::recovery::{IndexStore, MasterConnection};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
 use crate::context::RecoveryContext;
-use crate::logic::{IndexStep, StepResult, WrittenIndex, first_free_chunk, index_expiry};
+use crate::logic::{
+    IndexManifest, IndexStep, STORED_CHUNKS_MAX, StepResult, WrittenIndex, first_free_chunk, index_expiry,
+};
+use crate::storage::{IndexStore, MasterConnection};
 
 /// An index uses at most this fraction of the memory that its master has left without it.
 const MEMORY_DIVISOR: u64 = 8;

@@ -5,12 +5,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::recovery::{HeldLeases, LeaseCount, LeaseTotals, remembered_until};
+use lockgate_core::recovery::{LeaseTotals, remembered_until};
 use lockgate_node::Node;
 use lockgate_store::KeyLayout;
 use lockgate_upstream::router::Router;
 
 use crate::context::RecoveryContext;
+use crate::logic::{HeldLeases, LeaseCount};
+use crate::storage::write_lease_count;
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// A master that hangs does not delay the counts on the others for longer than this.
@@ -30,7 +32,7 @@ pub async fn write_lease_counts(recovery: &RecoveryContext, router: &Rc<Router>)
         let service = recovery.roster_caller(router);
         let count = count_leases(recovery);
         let writes = masters.iter().map(async |master| {
-            if let Ok(true) = counts.write_lease_count(&service, master.keys.first_slot(), &name, count).await {
+            if let Ok(true) = write_lease_count(&counts, &service, master.keys.first_slot(), &name, count).await {
                 state.rounds_announced.send_replace(());
             }
         });

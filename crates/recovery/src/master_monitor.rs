@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockgate_config::url::Address;
-use lockgate_store::recovery::MasterConnection;
 use lockgate_store::{READONLY_ERROR, StoreError, companion};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::cluster::slot::Slot;
@@ -21,6 +20,7 @@ use crate::epoch_round::{EpochRound, PriorKnowledge, Recovered, RosterStatus};
 use crate::lookup::{master_at, wait_until};
 use crate::register::keep_registered;
 use crate::slot_rounds::SlotRounds;
+use crate::storage::MasterConnection;
 
 /// How often the master is identified. That costs a request only if the link to it is new.
 const IDENTIFY_INTERVAL: Duration = Duration::from_millis(250);

@@ -1,21 +1,30 @@
 //! Queries all of this node's ledgers about some slots.
 
 use lockgate_core::domain::FastMap;
-use lockgate_core::recovery::{CounterId, Cutoffs, Digest};
+use lockgate_core::recovery::CounterId;
 use lockgate_store::LeaseRegistry;
 use lockgate_upstream::cluster::slot::Slot;
+
+use crate::logic::restore;
+use crate::logic::restore::{Cutoffs, Digest};
 
 /// The highest number that this node has from each counter of the slots that `has_slot` selects.
 pub fn highest_numbers(leases: &LeaseRegistry, has_slot: impl Fn(Slot) -> bool) -> FastMap<CounterId, u64> {
     let (mut highest, has_slot) = (FastMap::default(), |slot| Slot::from_number(slot).is_some_and(&has_slot));
-    leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_highest_numbers(has_slot, None, &mut highest));
+    leases
+        .ledgers()
+        .iter()
+        .for_each(|ledger| restore::collect_highest_numbers(&ledger.lock(), has_slot, None, &mut highest));
     highest
 }
 
 /// Like [`highest_numbers`], of the leases that have time left.
 pub fn highest_lease_numbers(leases: &LeaseRegistry, has_slot: impl Fn(u16) -> bool) -> FastMap<CounterId, u64> {
     let (mut highest, now) = (FastMap::default(), Some(leases.now()));
-    leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_highest_numbers(&has_slot, now, &mut highest));
+    leases
+        .ledgers()
+        .iter()
+        .for_each(|ledger| restore::collect_highest_numbers(&ledger.lock(), &has_slot, now, &mut highest));
     highest
 }
 
@@ -27,7 +36,7 @@ pub fn all_records(leases: &LeaseRegistry, has_slot: impl Fn(Slot) -> bool) -> C
 pub fn collect_digests(leases: &LeaseRegistry, cutoffs: &Cutoffs) -> Vec<Digest> {
     let mut digests = Vec::new();
     for ledger in leases.ledgers().iter().filter(|_| !cutoffs.is_empty()) {
-        ledger.lock().collect_digests(cutoffs, leases.now(), &mut digests);
+        restore::collect_digests(&ledger.lock(), cutoffs, leases.now(), &mut digests);
     }
     digests
 }

@@ -7,21 +7,19 @@
 use std::collections::VecDeque;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::recovery::{
-    Cutoffs, Digest, DigestSet, ExcludedSlots, Ledger, LostLease, RecoveryStep, ReleasedTokens, Resolution, Roster,
-    Snapshot, Trust, WritePhase,
-};
+use lockgate_core::recovery::{ExcludedSlots, Ledger, RecoveryStep, ReleasedTokens, Snapshot};
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_store::StoreError;
-use lockgate_store::recovery::StepOutcome;
 use lockgate_upstream::cluster::slot::Slot;
 use parking_lot::Mutex;
 
 use crate::connections::Connections;
 use crate::context::RecoveryContext;
-use crate::logic::DigestList;
+use crate::logic::restore::{Cutoffs, Digest, DigestSet, LostLease, Resolution, Trust, WritePhase};
+use crate::logic::{DigestList, Roster, restore};
 use crate::records::collect_digests;
 use crate::status::RecoveryTotals;
+use crate::storage::StepOutcome;
 
 /// How often a key is tried if its value keeps changing.
 const STEP_ATTEMPTS_MAX: usize = 4;
@@ -107,7 +105,7 @@ impl<'a> Restorer<'a> {
         self.trust = lower_trust.or(after_move).unwrap_or(self.trust);
         // These are this node's locks whose later state another node has, without knowing that they are locks.
         for ledger in self.recovery.node.store.leases().ledgers().iter().filter(|_| self.digests.has_unclaimed()) {
-            ledger.lock().collect_unclaimed_locks(&self.digests, &mut self.unclaimed_locks);
+            restore::collect_unclaimed_locks(&ledger.lock(), &self.digests, &mut self.unclaimed_locks);
         }
     }
 
@@ -117,7 +115,9 @@ impl<'a> Restorer<'a> {
 
     /// Marks the unclaimed keys as locks that other nodes have reported in `locks`.
     pub fn claim_locks(&self, locks: &DigestSet) {
-        self.ledgers().iter().for_each(|ledger| ledger.lock().claim_locks(locks, &self.cutoffs, self.now()));
+        self.ledgers()
+            .iter()
+            .for_each(|ledger| restore::claim_locks(&mut ledger.lock(), locks, &self.cutoffs, self.now()));
     }
 
     /// The ledgers that may have something to restore.
@@ -139,7 +139,7 @@ impl<'a> Restorer<'a> {
         let (ledgers, mut excluded) = (self.ledgers(), ExcludedSlots::default());
         if let Some(ledger) = ledgers.get(self.progress.compared) {
             self.progress.compared += 1;
-            let lost = ledger.lock().apply_digests(&self.digests, &self.cutoffs, self.trust, self.now());
+            let lost = restore::apply_digests(&mut ledger.lock(), &self.digests, &self.cutoffs, self.trust, self.now());
             lost.iter().for_each(|lease| self.on_lease_lost(lease, "its key has had another holder"));
             return Ok((false, excluded));
         }
@@ -147,7 +147,8 @@ impl<'a> Restorer<'a> {
             let mut steps = Vec::new();
             while let Some(ledger) = ledgers.get(self.progress.queued).filter(|_| steps.len() < STEPS_PER_ROUND_TRIP) {
                 self.progress.queued += 1;
-                steps.extend(ledger.lock().recovery_steps(
+                steps.extend(restore::recovery_steps(
+                    &ledger.lock(),
                     phase,
                     (&self.digests, &self.cutoffs, self.trust),
                     self.now(),
@@ -200,7 +201,7 @@ impl<'a> Restorer<'a> {
         }
         let has_displaced_holder = matches!(outcome, StepOutcome::Replaced)
             && self.trust == Trust::Full
-            && leases.ledger(key).has_displaced_holder(key, &self.digests, &self.cutoffs);
+            && restore::has_displaced_holder(&leases.ledger(key), key, &self.digests, &self.cutoffs);
         if has_displaced_holder && self.count_conflict() {
             tracing::warn!(%key, "a restored lock has replaced a value that was written directly to the new master");
         }
@@ -210,7 +211,8 @@ impl<'a> Restorer<'a> {
             leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_released(&mut released));
             released
         });
-        let resolution = leases.ledger(key).resolve_mismatch(
+        let resolution = restore::resolve_mismatch(
+            &mut leases.ledger(key),
             (key, state),
             (&self.digests, &self.cutoffs, self.trust),
             released,
@@ -245,7 +247,7 @@ impl<'a> Restorer<'a> {
     }
 
     fn on_step_failed(&mut self, key: &LockKey, reason: &str) {
-        let lease = self.recovery.node.store.leases().ledger(key).unrestored_lease(key);
+        let lease = restore::unrestored_lease(&self.recovery.node.store.leases().ledger(key), key);
         lease.inspect(|lease| self.on_lease_lost(lease, reason));
     }
 

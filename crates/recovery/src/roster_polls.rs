@@ -5,16 +5,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::recovery::register::has_active_grantor;
-use lockgate_core::recovery::{Phase, Roster};
 use lockgate_node::Node;
-use lockgate_store::recovery::{read_roster, read_slot_roster};
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
 use crate::context::RecoveryContext;
-use crate::logic::PollThresholds;
+use crate::logic::register::has_active_grantor;
+use crate::logic::{Phase, PollThresholds, Roster};
+use crate::storage::{read_roster, read_slot_roster};
 
 const POLLS_PER_GRACE: u64 = 12;
 const POLL_INTERVAL_MIN_MS: u64 = 20;
@@ -99,7 +98,9 @@ async fn poll_master(recovery: &RecoveryContext, router: &Rc<Router>, master: &L
         None => &roster,
     };
     let leases = recovery.node.store.leases();
-    if let Some((epochs, gate)) = leases.gate().zip(leases.grant_gate()).filter(|_| has_active_grantor(register)) {
+    if let Some((epochs, gate)) =
+        leases.gate().zip(recovery.grant_gate.as_deref()).filter(|_| has_active_grantor(register))
+    {
         (!epochs.is_active()).then(|| epochs.request_opening());
         gate.update_requests.send_replace(());
     }

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{
-    Digest, DigestSet, ExcludedSlots, MissedRound, Roster, RoundTrip, SlotSet, Trust, WritePhase, encode_digests,
-};
+use lockgate_core::recovery::{ExcludedSlots, SlotSet};
 use lockgate_store::StoreError;
-use lockgate_store::recovery::DigestsChange;
 
 use crate::connections::Connections;
 use crate::context::RecoveryContext;
+use crate::logic::restore::{Digest, DigestSet, Trust, WritePhase, encode_digests};
 use crate::logic::{
-    DigestList, Effect, Event, FenceState, LocalNode, Outcome, Participant, Preparation, RecordSelection,
+    DigestList, Effect, Event, FenceState, LocalNode, MissedRound, Outcome, Participant, Preparation, RecordSelection,
+    Roster, RoundTrip,
 };
 use crate::restorer::Restorer;
+use crate::storage::DigestsChange;
 
 /// What differs between the round of an epoch and one for slots.
 pub trait RoundDriver {

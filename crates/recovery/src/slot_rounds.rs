@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockgate_config::url::Address;
-use lockgate_core::recovery::{CounterId, Cutoffs, ExcludedSlots, Roster, SlotScope, SlotSet, Trust};
+use lockgate_core::recovery::{CounterId, ExcludedSlots, SlotScope, SlotSet};
 use lockgate_store::StoreError;
-use lockgate_store::recovery::MasterConnection;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::cluster::state::ClusterState;
 use lockgate_upstream::epoch::{Epoch, EpochGate, Version};
@@ -18,12 +17,14 @@ use tokio::time::Instant;
 
 use crate::connections::{Connections, ImportingMaster, master_changed, verify};
 use crate::context::RecoveryContext;
-use crate::logic::{Outcome, Participant, Preparation, RecordSelection, RoundTarget};
+use crate::logic::restore::{Cutoffs, Trust};
+use crate::logic::{Outcome, Participant, Preparation, RecordSelection, Roster, RoundTarget};
 use crate::lookup::{DRAIN_TIME, master_at, wait_until};
 use crate::records::{all_records, highest_lease_numbers};
 use crate::restorer::Restorer;
 use crate::round::{RoundDriver, RoundRunner};
 use crate::status::RecoveryTotals;
+use crate::storage::MasterConnection;
 
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// The pause doubles up to this fraction of `failover.grace`. Other nodes may be waiting for this one in a round that it has dropped out

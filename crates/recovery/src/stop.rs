@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::recovery::register::Departure;
-use lockgate_core::recovery::{HeldLeases, IndexDetail, IndexManifest, LeaseCount, Unprotected};
+use lockgate_core::recovery::{IndexDetail, Unprotected};
 use lockgate_node::Node;
 use lockgate_node::peers::response::Takeover;
-use lockgate_store::recovery::{Access, DigestsChange, IndexStore, MasterConnection};
+use lockgate_store::recovery::Access;
 use lockgate_store::{StoreError, companion};
 use lockgate_upstream::cluster::state::ClusterState;
 use lockgate_upstream::epoch::{EpochGate, SlotTable};
@@ -21,8 +20,10 @@ use crate::context::RecoveryContext;
 use crate::former_rosters::delete_former_rosters_now;
 use crate::index_requests::{IndexStatus, IndexWriterStatus};
 use crate::lease_counts::count_leases;
-use crate::logic::IndexState;
+use crate::logic::register::Departure;
+use crate::logic::{HeldLeases, IndexManifest, IndexState, LeaseCount};
 use crate::records::highest_numbers;
+use crate::storage::{DigestsChange, IndexStore, MasterConnection, write_lease_count};
 use crate::takeover_requests::{RESPONSE_TIMEOUT, Request};
 
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -243,7 +244,7 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
     async fn write_count(&self, master: &LockMaster, count: LeaseCount) -> Result<(), StoreError> {
         let (service, node) = (self.recovery.roster_caller(self.router), self.recovery.peers.own_name());
         let store = self.recovery.node.store.recovery_store();
-        store.write_lease_count(&service, master.keys.first_slot(), &node, count).await.map(drop)
+        write_lease_count(&store, &service, master.keys.first_slot(), &node, count).await.map(drop)
     }
 
     async fn leave_roster(&self, master: &LockMaster) -> Result<(), StoreError> {

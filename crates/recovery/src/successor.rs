@@ -9,10 +9,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use lockgate_core::recovery::{Chunk, IndexDetail, StoredIndex, Unprotected};
+use lockgate_core::recovery::{Chunk, IndexDetail, Unprotected};
 use lockgate_node::Node;
 use lockgate_node::peers::response::Takeover;
-use lockgate_store::recovery::{Access, IndexStore, read_roster};
+use lockgate_store::recovery::Access;
 use lockgate_store::{StoreError, companion};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::router::Router;
@@ -20,7 +20,8 @@ use tokio::time::Instant;
 
 use crate::connections::master_changed;
 use crate::context::RecoveryContext;
-use crate::logic::IndexState;
+use crate::logic::{IndexState, StoredIndex};
+use crate::storage::{IndexStore, read_roster};
 use crate::takeover_requests::{IndexVersions, Request};
 
 /// One chunk is read upstream while the keys of another enter the ledgers.

@@ -53,7 +53,7 @@ pub fn slot_roster_keys(steady_slot: Slot) -> [Vec<u8>; 2] {
 }
 
 /// Returns the name of one `part` of the list in which `node` names its leases. In a cluster it is in the roster's slot.
-pub(crate) fn stored_names_key(first_slot: Option<Slot>, node: &str, part: &str) -> Vec<u8> {
+pub fn stored_names_key(first_slot: Option<Slot>, node: &str, part: &str) -> Vec<u8> {
     let tag = first_slot.map(|slot| format!("{{{}}}:", slot.hash_tag())).unwrap_or_default();
     format!("lockgate:leases:{tag}{node}:{part}").into_bytes()
 }
@@ -110,7 +110,7 @@ impl KeyLayout {
     }
 
     #[inline]
-    pub(crate) fn counter_key_of_slot(self, slot: Option<Slot>) -> Cow<'static, [u8]> {
+    pub fn counter_key_of_slot(self, slot: Option<Slot>) -> Cow<'static, [u8]> {
         match slot.filter(|_| self != KeyLayout::PerDatabase) {
             None => Cow::Borrowed(FENCE_COUNTER_KEY),
             Some(slot) => Cow::Owned([FENCE_COUNTER_KEY, b":{", slot.hash_tag().as_bytes(), b"}"].concat()),

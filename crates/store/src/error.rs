@@ -96,12 +96,12 @@ impl StoreError {
         StoreError::Refused(UpstreamErrorReply::new(line))
     }
 
-    pub(crate) fn from_raw_reply(reply: &[u8]) -> StoreError {
+    pub fn from_raw_reply(reply: &[u8]) -> StoreError {
         StoreError::from_error_line(String::from_utf8_lossy(reply[1..].trim_ascii_end()))
     }
 }
 
-pub(crate) fn unexpected_reply() -> StoreError {
+pub fn unexpected_reply() -> StoreError {
     StoreError::from_error_line("ERR unexpected reply to a lock script; is the upstream a Redis or Valkey?")
 }
 

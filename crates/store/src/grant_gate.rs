@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::ledger_time::ledger_time;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::recovery::register::{GrantorState, LeaseStep, OpenPermit, Permit};
+use lockgate_core::recovery::{LeaseStep, OpenPermit, Permit, PermitSource};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::ordered_watch as watch;
 
@@ -17,11 +17,11 @@ use lockgate_upstream::ordered_watch as watch;
 pub const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub const NO_PERMIT_REASON: &str = "this node could not register its leases with the master and the other nodes";
 
+/// Recovery keeps the gate with the type of its state `S`, and lock calls see only a [`PermitSource`].
 #[derive(Debug)]
-pub struct GrantGate {
+pub struct GrantGate<S: ?Sized = dyn PermitSource> {
     origin: Instant,
     is_cluster: bool,
-    state: Mutex<GrantorState>,
     /// The steps of the leases that have asked for a permit since the last update of `state`.
     used_steps: AtomicU64,
     /// This field and the next two are derived from `state`, so that most lock calls need not take the mutex.
@@ -34,16 +34,15 @@ pub struct GrantGate {
     pub changed: Notify,
     /// Changes when the registers should be updated at once.
     pub update_requests: watch::Sender<()>,
+    state: Mutex<S>,
 }
 
-impl GrantGate {
-    pub(crate) fn new(state: GrantorState, origin: Instant) -> GrantGate {
+impl<S> GrantGate<S> {
+    pub(crate) fn new(state: S, is_cluster: bool, origin: Instant) -> Self {
         let (used_steps, open_until, open_steps, may_have_guard, changed, update_requests) = Default::default();
-        let (is_cluster, state) = (state.is_cluster(), Mutex::new(state));
         GrantGate {
             origin,
             is_cluster,
-            state,
             used_steps,
             open_until,
             open_steps,
@@ -52,9 +51,12 @@ impl GrantGate {
             ends_guards_at_once: AtomicBool::new(false),
             changed,
             update_requests,
+            state: Mutex::new(state),
         }
     }
+}
 
+impl<S: PermitSource + ?Sized> GrantGate<S> {
     /// On the ledgers' clock.
     #[inline]
     pub fn now(&self) -> MonotonicTime {
@@ -123,11 +125,11 @@ impl GrantGate {
         }
     }
 
-    pub fn read<T>(&self, read: impl FnOnce(&GrantorState) -> T) -> T {
+    pub fn read<T>(&self, read: impl FnOnce(&S) -> T) -> T {
         read(&self.state.lock())
     }
 
-    pub fn update<T>(&self, change: impl FnOnce(&mut GrantorState) -> T) -> T {
+    pub fn update<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
         let mut state = self.state.lock();
         state.record_leases(self.used_steps.swap(0, Ordering::SeqCst), self.now());
         let (result, now) = (change(&mut state), self.now());
@@ -141,7 +143,7 @@ impl GrantGate {
         // `change` has lowered the bound, and meanwhile a worker has acknowledged a lease under the former permit. The bound must be back
         // before the next plan.
         state.record_leases(self.used_steps.swap(0, Ordering::SeqCst), self.now());
-        let may_have_guard = state.guard_status(now).is_some() || !state.undecided_slots().is_empty();
+        let may_have_guard = state.has_guard(now) || !state.undecided_slots().is_empty();
         self.may_have_guard.store(may_have_guard, Ordering::Release);
         drop(state);
         self.changed.notify_waiters();

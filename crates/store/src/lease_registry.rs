@@ -1,7 +1,7 @@
 //! The ledgers of all keys, shared by the workers. A record enters only from an epoch that this node has not left.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -15,9 +15,9 @@ use crate::recovery::HighestNumbers;
 use crate::roster_database::RosterDatabase;
 use lockgate_core::domain::Db;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::recovery::register::GrantorState;
 use lockgate_core::recovery::{
-    KeyState, KnownLock, LeaseTotals, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED,
+    KeyState, KnownLock, LeaseTotals, Ledger, LedgerUsage, Origin, PermitSource, Record, RecordRules, Release,
+    UNNUMBERED,
 };
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::epoch::{EpochGate, WriteEpoch};
@@ -66,7 +66,7 @@ pub struct Receipt {
 #[derive(Debug)]
 pub struct LeaseRegistry {
     gate: Option<Arc<EpochGate>>,
-    grant_gate: Option<GrantGate>,
+    grant_gate: OnceLock<Arc<GrantGate>>,
     copies: CopyProgress,
     roster_db: Arc<RosterDatabase>,
     ledgers: Box<[Mutex<Ledger>]>,
@@ -98,7 +98,7 @@ impl LeaseRegistry {
         let shard_bytes = usize::try_from(bytes_max).unwrap_or(usize::MAX) / shards;
         LeaseRegistry {
             gate: Some(Arc::default()),
-            grant_gate: None,
+            grant_gate: OnceLock::new(),
             copies: CopyProgress::default(),
             roster_db: Arc::default(),
             ledgers: (0..shards).map(|_| Mutex::new(Ledger::new(shard_bytes, rules.clone()))).collect(),
@@ -134,15 +134,17 @@ impl LeaseRegistry {
         &self.roster_db
     }
 
-    /// Makes `LOCK.*` leases need a permit.
-    #[must_use]
-    pub fn with_grantor_state(self, state: GrantorState) -> LeaseRegistry {
-        LeaseRegistry { grant_gate: Some(GrantGate::new(state, self.started_at)), ..self }
+    /// Makes `LOCK.*` leases need a permit from `state`. Call it before the first lock call.
+    pub fn require_permits<S: PermitSource + 'static>(&self, state: S, is_cluster: bool) -> Arc<GrantGate<S>> {
+        let gate = Arc::new(GrantGate::new(state, is_cluster, self.started_at));
+        let shared: Arc<GrantGate> = gate.clone();
+        self.grant_gate.set(shared).expect("a node has one source of permits");
+        gate
     }
 
     #[inline]
     pub fn grant_gate(&self) -> Option<&GrantGate> {
-        self.grant_gate.as_ref()
+        self.grant_gate.get().map(Arc::as_ref)
     }
 
     #[inline]
@@ -153,14 +155,14 @@ impl LeaseRegistry {
     /// For how many more ms a restart guard stops new `LOCK.*` holds of `key`.
     #[inline]
     pub fn guard_left_ms(&self, key: &LockKey) -> Option<u64> {
-        self.grant_gate.as_ref()?.guard_left_ms(key)
+        self.grant_gate()?.guard_left_ms(key)
     }
 
     /// Whether a restart guard covers `key`, or may be about to.
     #[inline]
     pub fn may_be_guarded(&self, key: &LockKey) -> bool {
         // In this order, because the guard is there before the decision ends.
-        self.grant_gate.as_ref().is_some_and(|gate| gate.is_guard_undecided(key.lock_name()))
+        self.grant_gate().is_some_and(|gate| gate.is_guard_undecided(key.lock_name()))
             || self.guard_left_ms(key).is_some()
     }
 
@@ -282,7 +284,7 @@ impl LeaseRegistry {
         }
         drop(ledger);
         if self.roster_db.on_lock(key.db) {
-            self.grant_gate.as_ref().inspect(|gate| gate.update(GrantorState::on_new_peer));
+            self.grant_gate().inspect(|gate| gate.update(PermitSource::on_new_peer));
         }
         epoch.request_read_if_moved(key.lock_name());
         self.request_lease_count();

@@ -36,7 +36,7 @@ mod upstream_clock;
 pub use change_hints::ChangeHints;
 pub use companion::KeyLayout;
 pub use copy_progress::CopyProgress;
-pub use error::{ErrorKind, READONLY_ERROR, StoreError, UpstreamErrorReply};
+pub use error::{ErrorKind, READONLY_ERROR, Result, StoreError, UpstreamErrorReply, unexpected_reply};
 pub use fences::FenceAllocator;
 pub use grant_gate::{GrantGate, NO_PERMIT_REASON, PERMIT_TIMEOUT};
 pub use group::{HoldSelection, LockHolds};

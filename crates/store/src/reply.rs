@@ -35,7 +35,7 @@ impl Reply {
         parse_next_reply(bytes, MAX_ARRAY_DEPTH)
     }
 
-    pub(crate) fn as_integer(&self) -> Result<i64> {
+    pub fn as_integer(&self) -> Result<i64> {
         if let Reply::Integer(number) = self { Ok(*number) } else { Err(unexpected_reply()) }
     }
 
@@ -52,7 +52,7 @@ pub(crate) fn send(caller: &LinkCaller, command: &[&[u8]]) -> impl Future<Output
     caller.call(command_to_resp(command))
 }
 
-pub(crate) fn command_to_resp(command: &[&[u8]]) -> Vec<u8> {
+pub fn command_to_resp(command: &[&[u8]]) -> Vec<u8> {
     let mut request = Vec::new();
     encode_command(command, &mut request);
     request

@@ -3,8 +3,8 @@
 
 use super::entry::{Copying, Entry, Role};
 use super::ledger::Ledger;
+use super::permit::SHORT_LEASE_MAX_MS;
 use super::record::{KeyState, NO_EXPIRY, Origin};
-use super::register::SHORT_LEASE_MAX_MS;
 use crate::domain::{LockKey, MonotonicTime};
 use crate::value::LockValue;
 

@@ -17,7 +17,7 @@ const LONG_NAME: u8 = u8::MAX;
 const _: () = assert!(size_of::<Entry>() <= 80);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
+pub enum Role {
     Absent,
     /// The key exists, and may be data or another node's lock.
     Unclaimed,
@@ -50,8 +50,9 @@ pub(super) enum Tracking {
     QueuedWithLease,
 }
 
+/// A ledger lends its entries only for reading, because its totals and queues depend on them.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub struct Entry {
     /// The key's name, followed by the value. A `LONG_NAME` is preceded by its length, as a `u32`.
     bytes: Box<[u8]>,
     name_len: u8,
@@ -59,7 +60,7 @@ pub(super) struct Entry {
     slot: u16,
     short_key_hash: u32,
     pub number: u64,
-    pub position: u8,
+    pub(super) position: u8,
     pub role: Role,
     /// Set if the key exists, and the entry lacks its content.
     pub omitted: Option<Unprotected>,
@@ -72,28 +73,28 @@ pub(super) struct Entry {
     pub has_released_token: bool,
     /// This node saw an extension of the hold, but not its grant. A master with older data can therefore have a longer lease than this
     /// entry has ever had.
-    pub has_missed_grant: bool,
+    pub(super) has_missed_grant: bool,
     /// The entry is needed until this second, because a master with older data could still have an unexpired state of the key.
     keep_until_s: u32,
     /// Wraps around.
     recorded_at_ms: u32,
-    pub tracking: Tracking,
+    pub(super) tracking: Tracking,
     /// The lease has run out by this node's knowledge, and the key was read once more in case another node has extended it.
-    pub is_expiry_checked: bool,
+    pub(super) is_expiry_checked: bool,
     /// A recovery has shown that another node has a later record.
     pub is_superseded: bool,
     /// When the present hold was first recorded, in the ticks of `indexing`.
-    pub held_since: u16,
+    pub(super) held_since: u16,
     /// The present hold has been given to the lease index.
-    pub is_indexed: bool,
+    pub(super) is_indexed: bool,
     /// The entry is in the ledger's queue of leases that are not indexed yet.
-    pub awaits_indexing: bool,
-    pub copying: Copying,
+    pub(super) awaits_indexing: bool,
+    pub(super) copying: Copying,
 }
 
 impl Entry {
     #[inline]
-    pub fn new(key: &LockKey, slot: u16, value: &[u8]) -> Entry {
+    pub(super) fn new(key: &LockKey, slot: u16, value: &[u8]) -> Entry {
         Entry {
             bytes: join(&key.name, value),
             name_len: u8::try_from(key.name.len()).unwrap_or(LONG_NAME),
@@ -141,12 +142,12 @@ impl Entry {
         self.lock_name().len() < self.name().len()
     }
 
-    pub fn has_key(&self, key: &LockKey) -> bool {
+    pub(super) fn has_key(&self, key: &LockKey) -> bool {
         self.short_key_hash == key.cached_hash() as u32 && self.db == key.db && self.name() == &*key.name
     }
 
     /// The [`index_hash`] of the key.
-    pub fn index_hash(&self) -> u64 {
+    pub(super) fn index_hash(&self) -> u64 {
         index_hash(self.short_key_hash.into())
     }
 
@@ -158,7 +159,7 @@ impl Entry {
         &self.bytes[self.name_range().end..]
     }
 
-    pub fn set_value(&mut self, value: &[u8]) {
+    pub(super) fn set_value(&mut self, value: &[u8]) {
         let start = self.name_range().end;
         match &mut self.bytes[start..] {
             old if old.len() == value.len() => old.copy_from_slice(value),
@@ -190,34 +191,34 @@ impl Entry {
         mode_of(self.value()) == LockMode::SHARED
     }
 
-    pub fn size_bytes(&self) -> usize {
+    pub(super) fn size_bytes(&self) -> usize {
         with_overhead(self.bytes.len())
     }
 
-    pub fn keep_until(&self) -> MonotonicTime {
+    pub(super) fn keep_until(&self) -> MonotonicTime {
         MonotonicTime(u64::from(self.keep_until_s) * 1_000_000)
     }
 
     /// Keeps the entry until a state that expires at `until` has expired on every replica too.
     #[inline]
-    pub fn keep_for(&mut self, until: MonotonicTime, now: MonotonicTime) {
+    pub(super) fn keep_for(&mut self, until: MonotonicTime, now: MonotonicTime) {
         let until = remembered_until(until, now);
         self.keep_until_s = self.keep_until_s.max(u32::try_from(until.0.div_ceil(1_000_000)).unwrap_or(u32::MAX));
     }
 
     #[inline]
-    pub fn set_recorded_at(&mut self, now: MonotonicTime) {
+    pub(super) fn set_recorded_at(&mut self, now: MonotonicTime) {
         self.recorded_at_ms = (now.0 / 1000) as u32;
     }
 
-    pub fn age_ms(&self, now: MonotonicTime) -> u64 {
+    pub(super) fn age_ms(&self, now: MonotonicTime) -> u64 {
         // Another worker may have read the clock later.
         u64::try_from(((now.0 / 1000) as u32).wrapping_sub(self.recorded_at_ms).cast_signed()).unwrap_or(0)
     }
 
     /// Marks the key as absent. The entry keeps its number, because this node knows of no later number for the end.
     #[inline]
-    pub fn end(&mut self, now: MonotonicTime) {
+    pub(super) fn end(&mut self, now: MonotonicTime) {
         self.keep_for(self.until, now);
         self.absent_at = self.absent_at.max(self.number);
         (self.role, self.omitted, self.until) = (Role::Absent, None, MonotonicTime(0));

@@ -1,12 +1,11 @@
 //! Decides which of a ledger's leases go into the lease index. Most locks are released within a second, and are never indexed.
 
-use super::decision::is_same_lock;
 use super::entry::Entry;
 use super::handover::HandoverRecord;
 use super::index_format::{ChunkWriter, hold_id, whole_value_id};
 use super::ledger::Ledger;
 use super::record::{LeaseTotals, NO_EXPIRY, Origin};
-use super::snapshot::is_snapshot;
+use super::snapshot::{is_same_lock, is_snapshot};
 use crate::domain::MonotonicTime;
 
 /// A lease is indexed once it has been held for this long.

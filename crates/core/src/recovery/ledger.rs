@@ -4,14 +4,13 @@ use hashbrown::HashTable;
 use slab::Slab;
 
 use super::check_queue::CheckQueue;
-use super::decision;
 use super::entry::{Copying, Entry, Role, entry_bytes, index_hash};
 use super::record::{
     KeyState, LIBRARY_VALUE_BYTES_MAX, LeaseTotals, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record, RecordRules, Release,
     Restores, SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
 };
 use super::released::{ReleaseLog, ReleasedToken, ReleasedTokens, fence_hash, token_hash};
-use super::snapshot::{Snapshot, is_snapshot};
+use super::snapshot::{Snapshot, is_same_lock, is_snapshot};
 use super::unprotected::{DroppedLocks, Unprotected, UnprotectedCounts};
 use crate::domain::{Db, Fence, LockKey, MonotonicTime};
 use crate::group::is_group_marker;
@@ -133,7 +132,7 @@ impl Ledger {
         }
         self.update(at, |entry| {
             if matches!(record.origin, Origin::Extension | Origin::Renewal | Origin::Check) {
-                entry.has_missed_grant |= found.is_none() || !decision::is_same_lock(value, entry.value());
+                entry.has_missed_grant |= found.is_none() || !is_same_lock(value, entry.value());
             }
             if found.is_some() {
                 entry.set_value(value);
@@ -191,7 +190,7 @@ impl Ledger {
     }
 
     /// Makes an unclaimed entry a lock, if its key has existed ever since it was a lock under `number`.
-    pub(super) fn claim(&mut self, at: usize, number: u64, now: MonotonicTime) {
+    pub fn claim(&mut self, at: usize, number: u64, now: MonotonicTime) {
         if self.entries[at].role == Role::Unclaimed && number >= self.entries[at].absent_at {
             self.update(at, |entry| entry.role = Role::Lock);
             self.schedule_indexing_of_new_hold(at, now);
@@ -274,7 +273,7 @@ impl Ledger {
     /// Ends an entry's state. If a lease was shortened and has run out, it is logged like a released token, because a master with older
     /// data still has the longer lease. Its fence does not count as released, because a peer may have extended the hold.
     #[inline]
-    pub(super) fn end_state(&mut self, at: usize, now: MonotonicTime) {
+    pub fn end_state(&mut self, at: usize, now: MonotonicTime) {
         let entry = &mut self.entries[at];
         let has_run_out = entry.is_lease() && entry.until <= now;
         if has_run_out {
@@ -289,6 +288,18 @@ impl Ledger {
         }
         self.mark_unindexed(at, now);
         self.update(at, |entry| entry.end(now));
+    }
+
+    /// Marks an entry of whose key another node has a later record, and has that key read again.
+    pub fn mark_superseded(&mut self, at: usize) {
+        let entry = &mut self.entries[at];
+        entry.is_superseded = true;
+        self.checks.schedule_with_lease(at, entry);
+    }
+
+    /// Lets an entry's lease run out by `now`. Unlike after [`Self::end_state`], its key is still a lock.
+    pub fn expire(&mut self, at: usize, now: MonotonicTime) {
+        self.update(at, |entry| entry.until = entry.until.min(now));
     }
 
     /// The number of this node's record of `key`, or 0.
@@ -386,13 +397,22 @@ impl Ledger {
         self.entries.is_empty()
     }
 
+    pub fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().map(|(_, entry)| entry)
+    }
+
+    pub fn entry(&self, at: usize) -> &Entry {
+        &self.entries[at]
+    }
+
+    /// The position of the entry of `key`. It stays valid until the next record, handover or sweep.
     #[inline]
-    pub(super) fn find(&self, key: &LockKey) -> Option<usize> {
+    pub fn find(&self, key: &LockKey) -> Option<usize> {
         let is_match = |at: &u32| self.entries[*at as usize].has_key(key);
         self.index_by_key.find(index_hash(key.cached_hash()), is_match).map(|at| *at as usize)
     }
 
-    pub(super) fn find_all(&self, select: impl Fn(&Entry) -> bool) -> Vec<usize> {
+    pub fn find_all(&self, select: impl Fn(&Entry) -> bool) -> Vec<usize> {
         self.entries.iter().filter(|(_, entry)| select(entry)).map(|(at, _)| at).collect()
     }
 
@@ -544,20 +564,20 @@ fn role_after(
 ) -> Option<Role> {
     let hold = content.and_then(LockValue::parse);
     // A peer may have extended a lock that seems to have run out, and removed some of its holders.
-    let has_same_holder = |entry: &Entry| content.is_some_and(|content| decision::is_same_lock(content, entry.value()));
+    let has_same_holder = |entry: &Entry| content.is_some_and(|content| is_same_lock(content, entry.value()));
     // It may also have overwritten a library's lock. This entry is then the only one that says that the key is a lock, and a write replaces it.
     let may_be_overwritten = |entry: &Entry| keeps_expired && entry.fence() == 0 && origin != Origin::Check;
-    let is_same_lock = |entry: &Entry| {
+    let is_continued = |entry: &Entry| {
         entry.role == Role::Lock && (entry.until > now || has_same_holder(entry) || may_be_overwritten(entry))
     };
     let is_data = entry.is_some_and(|entry| entry.role == Role::Unclaimed && entry.until > now);
     match (origin, hold) {
         (Origin::Check, Some(hold)) => {
-            let is_continued =
+            let may_be_held =
                 |entry: &&Entry| entry.until > now || entry.omitted.is_some() || entry.fence() == hold.fence.0;
-            entry.filter(is_continued).filter(|entry| entry.role == Role::Lock).map(|_| Role::Lock)
+            entry.filter(may_be_held).filter(|entry| entry.role == Role::Lock).map(|_| Role::Lock)
         }
-        _ if hold.is_some() || entry.is_some_and(is_same_lock) => Some(Role::Lock),
+        _ if hold.is_some() || entry.is_some_and(is_continued) => Some(Role::Lock),
         (Origin::WriteToLock(number), None) if entry.is_none_or(|entry| entry.absent_at <= number) => Some(Role::Lock),
         // A check can have been sent for an earlier lock on the key.
         (Origin::Check, None) if !is_data => None,

@@ -33,12 +33,12 @@ impl ReleasedToken {
     }
 }
 
-pub(super) fn token_hash(db: Db, name: &[u8], token: &[u8]) -> u64 {
+pub fn token_hash(db: Db, name: &[u8], token: &[u8]) -> u64 {
     stable_hash(&[&db.to_le_bytes(), &(name.len() as u32).to_le_bytes(), name, token])
 }
 
 /// Stands for the token of a `LOCK.*` hold, whose value changes with an extension.
-pub(super) fn fence_hash(db: Db, name: &[u8], fence: u64) -> u64 {
+pub fn fence_hash(db: Db, name: &[u8], fence: u64) -> u64 {
     token_hash(db, name, &fence.to_le_bytes())
 }
 
@@ -82,7 +82,7 @@ impl ReleasedTokens {
         *number = token.number.max(*number);
     }
 
-    pub(super) fn was_released_after(&self, number: u64, hash: u64) -> bool {
+    pub fn was_released_after(&self, number: u64, hash: u64) -> bool {
         self.0.get(&hash).is_some_and(|released_at| *released_at > number)
     }
 }

@@ -13,11 +13,11 @@ pub struct SlotScope {
 }
 
 impl SlotScope {
-    pub(super) fn encode(&self) -> String {
+    pub fn encode(&self) -> String {
         format!("{} {}", u8::from(self.restores_all), self.slots)
     }
 
-    pub(super) fn parse(masters: String, text: &str) -> Option<SlotScope> {
+    pub fn parse(masters: String, text: &str) -> Option<SlotScope> {
         let (restores_all, slots) = text.split_once(' ')?;
         Some(SlotScope { masters, restores_all: restores_all == "1", slots: SlotSet::parse(slots)? })
     }
@@ -47,32 +47,13 @@ impl ExcludedSlots {
     }
 
     /// The text begins with the number of the round, so that `parse` can ignore what was excluded from another round.
-    pub(super) fn encode(&self, round: u64) -> String {
+    pub fn encode(&self, round: u64) -> String {
         format!("{round} {};{}", self.unchecked, self.suspect)
     }
 
-    pub(super) fn parse(text: &[u8], round: u64) -> Option<ExcludedSlots> {
+    pub fn parse(text: &[u8], round: u64) -> Option<ExcludedSlots> {
         let (number, slots) = str::from_utf8(text).ok()?.split_once(' ')?;
         let (unchecked, suspect) = slots.split_once(';').filter(|_| number.parse() == Ok(round))?;
         Some(ExcludedSlots { unchecked: SlotSet::parse(unchecked)?, suspect: SlotSet::parse(suspect)? })
-    }
-}
-
-/// A round that has restored slots while a node was silent. Other nodes may have granted that node's locks since.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MissedRound {
-    pub first_fence: u64,
-    /// By the master's clock, in Unix seconds.
-    pub at_s: u64,
-}
-
-impl MissedRound {
-    pub(super) fn encode(&self) -> String {
-        format!("{} {}", self.first_fence, self.at_s)
-    }
-
-    pub(super) fn parse(text: &[u8]) -> Option<MissedRound> {
-        let (first_fence, at_s) = str::from_utf8(text).ok()?.split_once(' ')?;
-        Some(MissedRound { first_fence: first_fence.parse().ok()?, at_s: at_s.parse().ok()? })
     }
 }

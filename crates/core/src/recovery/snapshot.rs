@@ -7,6 +7,7 @@
 
 use crate::decimal::parse_decimal;
 use crate::fair::is_token;
+use crate::value::is_same_hold;
 
 const HASH_PREFIX: &[u8] = b"\0lockgate:hash";
 const EXPIRING_FIELDS_PREFIX: &[u8] = b"\0lockgate:hashx";
@@ -22,6 +23,14 @@ pub struct Snapshot<'a> {
 #[inline]
 pub fn is_snapshot(value: &[u8]) -> bool {
     value.starts_with(HASH_PREFIX) || value.starts_with(SORTED_SET_PREFIX)
+}
+
+/// Whether the content `found` belongs to the same hold as `lease`, or shares a holder with it.
+pub fn is_same_lock(found: &[u8], lease: &[u8]) -> bool {
+    match Snapshot::parse(found).zip(Snapshot::parse(lease)) {
+        Some((found, lease)) => found == lease || lease.holders().any(|holder| found.get(holder).is_some()),
+        None => is_same_hold(found, lease),
+    }
 }
 
 fn take_part<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
@@ -83,7 +92,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The encoding of this snapshot without the members that `is_removed` selects by name.
-    pub(super) fn encode_without(&self, is_removed: impl Fn(&[u8]) -> bool) -> Vec<u8> {
+    pub fn encode_without(&self, is_removed: impl Fn(&[u8]) -> bool) -> Vec<u8> {
         let (head, members) = self.split();
         let mut encoded = self.prefix.to_vec();
         for part in head.iter().chain(members.filter(|member| !is_removed(member[0])).flatten()) {

@@ -14,7 +14,7 @@ use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::recovery::Unprotected;
 use lockgate_core::text::escape;
 use lockgate_health::{
-    GuardProblems, Health, HealthProber, HealthReason, HealthReport, MultiMasterMode, ProbedMasters, QuorumVoteProblem,
+    Health, HealthProber, HealthReason, HealthReport, MultiMasterMode, ProbedMasters, QuorumVoteProblem,
     UnprotectedLocks, combine_master_reports,
 };
 use lockgate_libraries::detection::DetectionTable;
@@ -81,12 +81,8 @@ impl UpstreamHealth {
             .with_permission_problem(self.permissions.problem())
             .with_node_count(node_count)
             .with_start_wait(self.start_wait())
-            .with_guard_problems(self.guard_problems())
+            .with_guard_problems(self.recovery.guard_problems())
             .with_detection_problems(&self.detection_table.problems(self.node.clock.now()))
-    }
-
-    fn guard_problems(&self) -> Option<GuardProblems> {
-        Some(self.recovery.guard.problems(self.node.store.leases().grant_gate()?, &self.node))
     }
 
     fn start_wait(&self) -> Option<String> {

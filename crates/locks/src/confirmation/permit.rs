@@ -2,7 +2,7 @@
 //! covers it. A new hold is acknowledged only outside a restart guard.
 
 use lockgate_core::domain::LockKey;
-use lockgate_core::recovery::register::{Permit, SHORT_LEASE_MAX_MS};
+use lockgate_core::recovery::{Permit, SHORT_LEASE_MAX_MS};
 use lockgate_node::error::NoPermit;
 use lockgate_store::{GrantGate, LeaseRegistry, PERMIT_TIMEOUT};
 

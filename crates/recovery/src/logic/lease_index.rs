@@ -6,7 +6,9 @@
 use std::ops::Range;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{CHUNK_BYTES, ChunkWriter, EncodedChunk, IndexManifest, LeaseTotals};
+use lockgate_core::recovery::{CHUNK_BYTES, ChunkWriter, EncodedChunk, LeaseTotals};
+
+use crate::logic::IndexManifest;
 
 /// An index outlasts its leases by at least half of this, so a lease that is extended just before a crash is still indexed.
 const LIFETIME_MARGIN_MS: u64 = 60_000;
@@ -195,7 +197,7 @@ impl LeaseIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use lockgate_core::recovery::HeldLeases;
+    use crate::logic::HeldLeases;
 
     fn at(ms: u64) -> MonotonicTime {
         MonotonicTime(0).plus_ms(ms)

@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::Roster;
+
+use crate::logic::Roster;
 
 /// A successor rewrites the lease count of a lost node with a slightly later time, which is no sign of life.
 const HEARTBEAT_GAP_MIN_MS: u64 = 50;

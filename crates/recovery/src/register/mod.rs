@@ -1,5 +1,8 @@
-//! The I/O of [the register](lockgate_core::recovery::register). A `registrar` for each master keeps this node in that master's register.
+//! The I/O of [the register](crate::logic::register). A `registrar` for each master keeps this node in that master's register, and `copies`
+//! sends the peers the leases that are too long for a guard.
 
+mod copies;
+pub(super) mod gate;
 mod liveness_socket;
 mod registrar;
 pub(super) mod registrars;
@@ -8,8 +11,7 @@ mod witnesses;
 use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::register::{CompletedRecovery, Departure, GrantorNode};
-use lockgate_core::recovery::{Roster, SlotSet, Unprotected};
+use lockgate_core::recovery::{PermitSource, SlotSet, Unprotected};
 use lockgate_node::peers::{RPC_TIMEOUT, WantsResponse, query};
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::cluster::slot::Slot;
@@ -18,9 +20,12 @@ use lockgate_upstream::lock_masters::KeyRange;
 use lockgate_upstream::router::Router;
 
 use crate::context::RecoveryContext;
+use crate::logic::Roster;
+use crate::logic::register::{CompletedRecovery, Departure, GrantorNode};
 use crate::messages::ANSWER_TIMEOUT;
 use liveness_socket::LivenessSocket;
 
+pub use copies::copy_long_leases;
 pub use registrar::keep_registered;
 
 /// How long a node that stops waits for its entries to be written.
@@ -45,7 +50,7 @@ impl RecoveryContext {
         roster: &Roster,
         has_lost_hold: bool,
     ) {
-        let Some(gate) = self.node.store.leases().grant_gate() else { return };
+        let Some(gate) = self.grant_gate.as_deref() else { return };
         let lacks_memory = self.node.store.leases().usage().unprotected[Unprotected::Memory] > 0;
         let excluded = roster.excluded_slots();
         let opens_moved_slots = slots.iter().flat_map(SlotSet::iter).any(|slot| !excluded.contains(slot));
@@ -68,7 +73,7 @@ impl RecoveryContext {
     /// whether the other nodes have seen that.
     pub(super) async fn answer_for_inherited_leases(&self, router: &Router) -> bool {
         let leases = self.node.store.leases();
-        let Some(gate) = leases.grant_gate() else { return true };
+        let Some(gate) = &self.grant_gate else { return true };
         let longest = leases.ledgers().iter().map(|ledger| ledger.lock().longest_leases_ms(leases.now()));
         let longest = longest.fold([0; 2], |all, one| [all[0].max(one[0]), all[1].max(one[1])]);
         let is_covered = |lease_ms: &u64| {
@@ -86,7 +91,7 @@ impl RecoveryContext {
 
     /// `LOCK.ENDGUARD`. Returns whether there was a guard, when the masters and the other nodes have learned of its end.
     pub async fn end_guards(&self) -> bool {
-        let Some(gate) = self.node.store.leases().grant_gate() else { return false };
+        let Some(gate) = self.grant_gate.as_deref() else { return false };
         let (had_guard, ended_at) = (gate.update(|state| state.end_guards()) > 0, gate.now());
         gate.update_requests.send_replace(());
         let written = async {
@@ -102,7 +107,7 @@ impl RecoveryContext {
 
     /// Tells the masters and the other nodes how far this node's stop has come, so that a later failover does not miss it.
     pub(super) async fn report_departure(&self, router: &Router, departure: Departure) {
-        let Some(gate) = self.node.store.leases().grant_gate() else { return };
+        let Some(gate) = self.grant_gate.as_deref() else { return };
         self.registrars.state.lock().departure = Some(departure);
         gate.update_requests.send_replace(());
         let is_written = || {

@@ -6,22 +6,23 @@ use std::time::Duration;
 
 use lockgate_config::url::Address;
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::register::{MasterClock, MasterFacts, RegistrationId};
 use lockgate_core::recovery::{SlotPlacements, SlotSet};
 use lockgate_node::peers::{RpcRequest, WantsResponse};
-use lockgate_store::recovery::{DigestsChange, MasterConnection};
-use lockgate_store::{GrantGate, KeyLayout, StoreError};
+use lockgate_store::{KeyLayout, StoreError};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::{Epoch, EpochGate};
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
+use super::gate::RegisterGate;
 use super::slots_of;
 use super::witnesses::ask_peers_to_read;
 use crate::connections::verify;
 use crate::context::RecoveryContext;
+use crate::logic::register::{MasterClock, MasterFacts, RegistrationId};
 use crate::lookup::master_at;
 use crate::status::RegistrationError;
+use crate::storage::{DigestsChange, MasterConnection};
 
 /// While a node waits for another one or retries, the pause grows from `PAUSE_MIN` to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -35,7 +36,7 @@ const PERMISSION_RETRY_MS: u64 = 60_000;
 struct Registrar<'a> {
     recovery: &'a RecoveryContext,
     router: &'a Rc<Router>,
-    gate: &'a GrantGate,
+    gate: &'a RegisterGate,
     epoch: Arc<Epoch>,
     id: RegistrationId,
     /// The connection, and the slot of the roster that it was opened for.
@@ -54,7 +55,7 @@ enum NextUpdate {
 
 /// Runs until dropped.
 pub async fn keep_registered(recovery: &RecoveryContext, router: &Rc<Router>, epochs: &EpochGate, address: &Address) {
-    let Some(gate) = recovery.node.store.leases().grant_gate() else { return std::future::pending().await };
+    let Some(gate) = recovery.grant_gate.as_deref() else { return std::future::pending().await };
     let mut decisions = epochs.watch_decisions();
     loop {
         let Some(epoch) = epochs.open_epoch_at(address) else {

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::recovery::SlotSet;
-use lockgate_core::recovery::register::Departure;
 use lockgate_node::peers::{PeerRpc, RpcOrigin, query};
 use lockgate_node::settings::LockSettings;
-use lockgate_store::GrantGate;
 use parking_lot::Mutex;
 
+use super::gate::RegisterGate;
 use super::liveness_socket::LivenessSocket;
+use crate::logic::register::Departure;
 use crate::messages::{ANSWER_TIMEOUT, suspect_slots};
 
 /// Beyond this number of requests, the oldest gets no response.
@@ -66,7 +66,7 @@ impl Registrars {
         &self,
         address: &str,
         reading: Option<(MonotonicTime, Option<Departure>)>,
-        (gate, rpc): (&GrantGate, &PeerRpc),
+        (gate, rpc): (&RegisterGate, &PeerRpc),
     ) {
         // The gate's state asks for the departure, so the two mutexes are never held in this order.
         let (mut waiting, all_read_at) = {

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use lockgate_config::url::Address;
-use lockgate_core::recovery::register::RegistrationId;
 use lockgate_node::peers::{RpcOrigin, WantsResponse, query};
-use lockgate_store::GrantGate;
 use lockgate_upstream::router::Router;
 
+use super::gate::RegisterGate;
 use super::{register_slot, slots_of};
 use crate::context::RecoveryContext;
+use crate::logic::register::RegistrationId;
 use crate::lookup::master_at;
 use crate::messages::merge_suspect_slots;
 use crate::roster_polls::wait_for_polls;
@@ -21,7 +21,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) async fn ask_peers_to_read(
     recovery: &RecoveryContext,
     router: &Router,
-    gate: &GrantGate,
+    gate: &RegisterGate,
     id: RegistrationId,
     address: &Address,
 ) {
@@ -60,7 +60,7 @@ impl RecoveryContext {
     /// With a `slot`, the sender is about to grant, so this node takes part in recoveries from now on, although it may have no lock.
     pub fn on_register_changed(&self, wants_response: bool, slot: Option<u16>, origin: &RpcOrigin<'_>) {
         let leases = self.node.store.leases();
-        let (gate, name) = (leases.grant_gate(), self.peers.name_of(origin.sender_id));
+        let (gate, name) = (self.grant_gate.as_deref(), self.peers.name_of(origin.sender_id));
         if slot.is_some() && !self.peers.recovers_with(origin.sender_id) {
             return;
         }

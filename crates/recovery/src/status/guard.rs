@@ -7,8 +7,9 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_health::{GuardProblems, RestartGuard};
 use lockgate_node::Node;
 use lockgate_node::peers::run_name;
-use lockgate_store::GrantGate;
 use parking_lot::Mutex;
+
+use crate::register::gate::RegisterGate;
 
 /// A peer that has run this long without registering does not have the setting.
 const REGISTERS_WITHIN_MS: u64 = 10_000;
@@ -46,7 +47,7 @@ impl GuardReport {
     }
 
     /// Logs the start and the end of a guard.
-    pub fn report_guard(&self, gate: &GrantGate) {
+    pub fn report_guard(&self, gate: &RegisterGate) {
         let now = gate.now();
         let until = gate.read(|state| state.guard_status(now)).map(|guard| guard.until);
         match (std::mem::replace(&mut *self.logged_until.lock(), until), until) {
@@ -71,7 +72,7 @@ impl GuardReport {
         Some(format!("failover.strict grants no LOCK.* lock, because {address} {obstacle}"))
     }
 
-    pub fn problems(&self, gate: &GrantGate, node: &Node) -> GuardProblems {
+    pub fn problems(&self, gate: &RegisterGate, node: &Node) -> GuardProblems {
         let (now, now_unix_ms) = (gate.now(), node.clock.now_unix_ms());
         let mut peers = if node.settings.is_strict() { node.membership.peers_of_database() } else { Vec::new() };
         peers.retain(|(id, peer)| {

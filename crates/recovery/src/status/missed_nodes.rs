@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{MissedRound, SlotSet};
+use lockgate_core::recovery::SlotSet;
+
+use crate::logic::MissedRound;
 
 /// Beyond this number, the node that was marked first is forgotten.
 const NODES_MAX: usize = 256;

@@ -10,14 +10,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use lockgate_core::domain::{FastSet, LockKey, MonotonicTime};
-use lockgate_core::recovery::{DueCheck, HeldLeases, PEER_RETENTION_MS, Roster, UnprotectedCounts};
+use lockgate_core::recovery::{DueCheck, PEER_RETENTION_MS, UnprotectedCounts};
+use lockgate_health::GuardProblems;
 use lockgate_node::Node;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::ordered_watch as watch;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::logic::{ListedNodes, OpenedEpoch};
+use crate::logic::{HeldLeases, ListedNodes, OpenedEpoch, Roster};
+use crate::register::gate::RegisterGate;
 use guard::GuardReport;
 use missed_nodes::MissedNodes;
 
@@ -85,6 +87,7 @@ pub type OnChecked = Box<dyn FnOnce() + Send>;
 
 pub struct RecoveryState {
     node: Arc<Node>,
+    grant_gate: Option<Arc<RegisterGate>>,
     counters: Mutex<RecoveryStatus>,
     pub guard: GuardReport,
     /// What each master refuses, by its address.
@@ -120,9 +123,10 @@ pub struct RecoveryState {
 }
 
 impl RecoveryState {
-    pub fn new(node: Arc<Node>) -> Self {
+    pub(crate) fn new(node: Arc<Node>, grant_gate: Option<Arc<RegisterGate>>) -> Self {
         RecoveryState {
             node,
+            grant_gate,
             counters: Mutex::default(),
             guard: GuardReport::default(),
             refusals: Mutex::default(),
@@ -164,8 +168,8 @@ impl RecoveryState {
         let leases = self.node.store.leases();
         let Some(gate) = leases.gate() else { return RecoveryStatus::default() };
         let usage = leases.usage();
-        let is_uncopied = leases.grant_gate().is_some() && !leases.copies().has_complete_peer();
-        let guard = leases.grant_gate().and_then(|gate| gate.read(|state| state.guard_status(gate.now())));
+        let is_uncopied = self.grant_gate.is_some() && !leases.copies().has_complete_peer();
+        let guard = self.grant_gate.as_ref().and_then(|gate| gate.read(|state| state.guard_status(gate.now())));
         let mut closed = gate.epochs();
         closed.retain(|epoch| !epoch.is_open() && !epoch.is_ending() && !gate.is_open_at(&epoch.address));
         closed.dedup_by(|one, other| one.address == other.address);
@@ -180,6 +184,11 @@ impl RecoveryState {
             denied_locks: self.denied_keys.lock().len() as u64,
             ..self.counters.lock().clone()
         }
+    }
+
+    /// `None` if this node keeps no register.
+    pub fn guard_problems(&self) -> Option<GuardProblems> {
+        Some(self.guard.problems(self.grant_gate.as_ref()?, &self.node))
     }
 
     pub fn missed_nodes(&self) -> MutexGuard<'_, MissedNodes> {

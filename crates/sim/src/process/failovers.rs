@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use fastrand::Rng;
+use lockgate_recovery::Roster;
 
 use super::checker::Checker;
 use super::faults::{ms, pause_node, stall_node, start_replacement, stop_node};
@@ -12,7 +13,6 @@ use super::plan::PRIVATE_PREFIX;
 use super::{ROSTER_KEY, World};
 use crate::redis::data::StoredValue;
 use crate::redis::server::{Server, Snapshot, Succession};
-use lockgate_core::recovery::Roster;
 
 /// How long a fault waits for the step of a recovery at which it is to occur.
 const RECOVERY_STEP_TIMEOUT: Duration = Duration::from_millis(2500);

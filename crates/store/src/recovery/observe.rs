@@ -5,18 +5,15 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 
 use super::read::{KeyReader, ReadOptions};
-use crate::companion::{self, KeyLayout};
+use crate::companion::KeyLayout;
 use crate::error::{BoxedResult, Result};
 use crate::group::GroupArgs;
 use crate::lease_registry::Numbering;
-use crate::plain::call;
-use crate::reply::Reply;
 use crate::scripted::runner::{Access, ScriptRunner};
 use lockgate_core::domain::LockKey;
-use lockgate_core::recovery::{KeyState, LeaseCount, NodeRecord, Origin, Snapshot};
+use lockgate_core::recovery::{KeyState, Origin, Snapshot};
 use lockgate_upstream::call::Admission;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::{Epoch, WriteEpoch};
 
 const KEYS_PER_SCRIPT_MAX: usize = 256;
@@ -60,6 +57,12 @@ impl RecoveryStore<'_> {
     /// The epoch of the master of `key`, if it is known without a request and open.
     pub fn open_epoch(&self, caller: &LinkCaller, key: &[u8]) -> Option<WriteEpoch> {
         caller.identified_epoch(key).filter(|epoch| epoch.is_open())
+    }
+
+    /// Pins `caller` to the master of `key`. `None` unless the epoch of that master is open.
+    pub async fn pin_to_open_master(&self, caller: &LinkCaller, key: &[u8]) -> Result<Option<LinkCaller>> {
+        let caller = self.runner.pin_to_identified_master(caller, key).await?;
+        Ok(self.open_epoch(&caller, key).map(|_| caller))
     }
 
     /// Splits `keys` into groups that one script can read.
@@ -115,27 +118,6 @@ impl RecoveryStore<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Stores the count of `node`'s leases in the roster of the master with `first_slot`, if its epoch is open. Returns whether that
-    /// roster has lost the node's record, as in a flush.
-    pub async fn write_lease_count(
-        &self,
-        caller: &LinkCaller,
-        first_slot: Option<Slot>,
-        node: &str,
-        count: LeaseCount,
-    ) -> Result<bool> {
-        let [roster, _] = companion::roster_keys(first_slot);
-        let caller = self.runner.pin_to_identified_master(caller, &roster).await?;
-        if self.open_epoch(&caller, &roster).is_none() {
-            return Ok(false);
-        }
-        let (field, value) = (LeaseCount::field(node), count.encode());
-        let is_new_field =
-            call(&caller, &[b"HSET", &roster, field.as_bytes(), value.as_bytes()]).await?.as_integer()? == 1;
-        let record_field = NodeRecord::field(node);
-        Ok(is_new_field && matches!(call(&caller, &[b"HGET", &roster, record_field.as_bytes()]).await?, Reply::Nil))
     }
 
     /// Enters a lock into the registry that was taken without a record, as before its detection. `tokens` are those that may hold it.

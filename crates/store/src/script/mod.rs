@@ -11,6 +11,7 @@ use std::sync::{LazyLock, OnceLock};
 
 use crate::probe::{NO_WRITES_PROBE_SCRIPT, PROBE_SCRIPT};
 pub(crate) use args::{FieldWriter, ScriptArgs};
+pub use loader::assemble_script;
 use lockgate_resp::protocol::number::parse_length_line;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::call::caller::LinkCaller;
@@ -41,7 +42,7 @@ impl Script {
     fn new(file: &'static str, text: &str, effect: ScriptEffect) -> Self {
         let check = match effect {
             ScriptEffect::Reads => String::new(),
-            ScriptEffect::Grants | ScriptEffect::Writes => loader::assemble_script(REDIS_6_CHECK_FILE),
+            ScriptEffect::Grants | ScriptEffect::Writes => assemble_script(REDIS_6_CHECK_FILE),
         };
         let source = ScriptSource::new(&(check + text));
         Script { source, unchecked: ScriptSource::new(text), effect, file, numbered: OnceLock::new() }
@@ -110,7 +111,7 @@ macro_rules! script {
     ($doc:literal, $name:ident, $file:literal, $effect:ident) => {
         #[doc = $doc]
         pub static $name: LazyLock<Script> =
-            LazyLock::new(|| Script::new($file, &loader::assemble_script($file), ScriptEffect::$effect));
+            LazyLock::new(|| Script::new($file, &assemble_script($file), ScriptEffect::$effect));
     };
 }
 

@@ -185,7 +185,7 @@ mod tests {
     use lockgate_config::url::Address;
     use lockgate_core::domain::WallClock;
     use lockgate_core::grant::ScriptContext;
-    use lockgate_core::recovery::{CounterId, Cutoffs, DigestSet, Ledger, Record, RecordRules, Trust};
+    use lockgate_core::recovery::{Entry, RecordRules, Role};
     use lockgate_upstream::epoch::MasterIdentity;
 
     const FIRST_HOLD: &[u8] = b"ann\x1f10\x1f1\x1f1000\x1fa:1*0,1\x1f";
@@ -218,18 +218,15 @@ mod tests {
     #[test]
     fn undo_ends_the_lease_of_a_peer_only_if_the_owner_has_no_hold_left() {
         let key = LockKey::new(0, b"k");
-        let cutoffs = Cutoffs::from_iter([(CounterId { db: 0, slot: 0 }, 0)]);
         for (peers_hold, reported, is_kept) in [(NEXT_HOLD, NEXT_HOLD, true), (FIRST_HOLD, OTHER_OWNERS_HOLD, false)] {
             let leases = record_undo(&key, reported);
-            let (mut posted, mut digests, now) = (Vec::new(), DigestSet::default(), leases.now());
-            leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_digests(&cutoffs, now, &mut posted));
-            digests.extend(posted);
-
-            let (mut peer, hold_key) = (Ledger::new(1 << 20, RecordRules::default()), key.for_value(peers_hold));
-            let state = KeyState::Present { content: Ok(peers_hold), left_ms: Some(60_000) };
-            peer.record(&hold_key, Record { number: 20, position: 0, state, origin: Origin::Take }, now);
-            peer.apply_digests(&digests, &cutoffs, Trust::Full, now);
-            assert_eq!(peer.has_lease(&hold_key), is_kept);
+            let hold_key = key.for_value(peers_hold);
+            // A recovery ends the peer's lease by a later absence of the hold key, or by any later record of the lock itself.
+            let ends_lease = |entry: &Entry| {
+                entry.key() == key || (entry.key() == *hold_key && entry.role == Role::Absent && entry.number == 30)
+            };
+            let is_ended = leases.ledgers().iter().any(|ledger| ledger.lock().entries().any(ends_lease));
+            assert_eq!(is_ended, !is_kept);
         }
     }
 }

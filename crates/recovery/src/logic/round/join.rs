@@ -1,8 +1,7 @@
 //! Builds the roster update with which a node joins a round, or starts one.
 
-use lockgate_core::recovery::{Phase, RosterEdit, Round};
-
 use super::{DigestList, Effect, LocalNode, Participant, Preparation, RecordSelection, RoundTarget, State};
+use crate::logic::{Phase, RosterEdit, Round};
 
 impl Participant {
     pub(super) fn join(&mut self, preparation: Preparation, node: &impl LocalNode) -> Effect {

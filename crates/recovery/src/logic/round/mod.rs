@@ -15,13 +15,13 @@ mod target;
 mod tests;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{
-    ExcludedSlots, MissedRound, NodeRecord, PEER_RETENTION_MS, Phase, Roster, RosterEdit, Round, RoundTrip, Trust,
-    WritePhase,
-};
+use lockgate_core::recovery::{ExcludedSlots, PEER_RETENTION_MS};
 
 use silence::SilenceTimers;
 use target::JoinDecision;
+
+use crate::logic::restore::{Trust, WritePhase};
+use crate::logic::{MissedRound, NodeRecord, Phase, Roster, RosterEdit, Round, RoundTrip};
 
 pub use target::{EpochFacts, OpenedEpoch, RecordSelection, RoundTarget};
 

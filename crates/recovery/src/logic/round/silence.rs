@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{NodeRecord, Phase, Roster, RosterEdit, RoundTrip};
+
+use crate::logic::{NodeRecord, Phase, Roster, RosterEdit, RoundTrip};
 
 /// A gap between two reads of the roster adds at most this fraction of `failover.grace` to a node's silence. That limit is never below
 /// `GAP_COUNTED_MIN_MS`.

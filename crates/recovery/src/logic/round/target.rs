@@ -1,6 +1,8 @@
 //! Defines what a round recovers, and decides how a node joins the round that it finds in the roster.
 
-use lockgate_core::recovery::{Phase, Roster, SlotScope};
+use lockgate_core::recovery::SlotScope;
+
+use crate::logic::{Phase, Roster};
 
 /// An epoch as its roster described it when this node opened it.
 #[derive(Debug, Clone)]

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use lockgate_core::recovery::register::SHORT_LEASE_MAX_MS;
+use lockgate_core::recovery::SHORT_LEASE_MAX_MS;
 
 use self::holds::Holds;
 use self::upstreams::{Topology, Upstream};

@@ -4,8 +4,7 @@
 use std::rc::Rc;
 
 use fastrand::Rng;
-use lockgate_core::recovery::Roster;
-use lockgate_core::recovery::register::register_fields;
+use lockgate_recovery::{Roster, register_fields};
 use lockgate_store::companion::roster_keys;
 use lockgate_upstream::cluster::slot::Slot;
 

@@ -1,6 +1,6 @@
 //! The times of one request to a master.
 
-use crate::domain::MonotonicTime;
+use lockgate_core::domain::MonotonicTime;
 
 /// When a request was sent and answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

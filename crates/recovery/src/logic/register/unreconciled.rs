@@ -1,8 +1,9 @@
 //! What a node keeps of a recovery until it has stored the guards that the recovery calls for.
 
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::SlotSet;
+
 use super::registration::Grantors;
-use crate::domain::MonotonicTime;
-use crate::recovery::slot_set::SlotSet;
 
 /// The leases of one node that a recovery has not restored.
 #[derive(Debug, Clone)]

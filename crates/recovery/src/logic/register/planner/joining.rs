@@ -1,11 +1,12 @@
 //! Plans the update of a node that is no grantor yet.
 
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::SlotSet;
+
 use super::Planner;
-use crate::domain::MonotonicTime;
-use crate::recovery::register::fields::{Grantor, GrantorStatus};
-use crate::recovery::register::plan::{GrantorNode, MasterFacts, Plan};
-use crate::recovery::register::registration::ObservedGrantor;
-use crate::recovery::slot_set::SlotSet;
+use crate::logic::register::fields::{Grantor, GrantorStatus};
+use crate::logic::register::plan::{GrantorNode, MasterFacts, Plan};
+use crate::logic::register::registration::ObservedGrantor;
 
 impl<N: GrantorNode> Planner<'_, N> {
     /// Waits to be admitted. If no grantor is left to do that, this node becomes the first.

@@ -1,13 +1,13 @@
 //! Decides, when a recovery has completed, whose leases it may have missed.
 
-use super::bound::SHORT_LEASE_MAX_MS;
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::{SHORT_LEASE_MAX_MS, SlotSet};
+
 use super::fields::Grantor;
 use super::plan::GrantorNode;
 use super::registration::{Grantors, Registration};
 use super::state::GrantorState;
 use super::unreconciled::{MissingLeases, UnreconciledRecovery};
-use crate::domain::MonotonicTime;
-use crate::recovery::slot_set::SlotSet;
 
 /// A round that has restored locks. Outside a cluster, all keys are in slot 0.
 #[derive(Debug, Clone, Default)]

@@ -6,11 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::hash::stable_hash;
+use lockgate_core::recovery::SlotSet;
+
 use super::fields::{StoredGuard, StoredGuards};
-use crate::domain::MonotonicTime;
-use crate::hash::stable_hash;
-use crate::recovery::round_trip::RoundTrip;
-use crate::recovery::slot_set::SlotSet;
+use crate::logic::RoundTrip;
 
 /// Beyond this number, the guards that end first are merged into the one that ends last.
 const GUARDS_MAX: usize = 32;

@@ -16,9 +16,8 @@ mod state;
 mod tests;
 mod unreconciled;
 
-pub use bound::{LeaseStep, SHORT_LEASE_MAX_MS};
 pub use fields::{has_active_grantor, is_reconciled_in, register_fields};
-pub use guards::{GuardStatus, MasterClock};
+pub use guards::MasterClock;
 pub use missing::CompletedRecovery;
-pub use plan::{Departure, GrantorNode, MasterFacts, Plan};
-pub use state::{GrantorState, OpenPermit, Permit, RegistrationId, Unseen};
+pub use plan::{Departure, GrantorNode, MasterFacts};
+pub use state::{GrantorState, RegistrationId};

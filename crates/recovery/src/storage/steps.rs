@@ -1,16 +1,12 @@
 //! Reads and raises the counters of a recovery, and runs its writes: many keys to a script, and several scripts to a round trip.
 
-use super::RecoveryStore;
 use super::connection::MasterConnection;
-use crate::companion::KeyLayout;
-use crate::error::{Result, StoreError, unexpected_reply};
-use crate::group::join_options;
-use crate::reply::Reply;
-use crate::script::{NUMBER, RESTORE, ScriptArgs};
 use lockgate_core::decimal::parse_decimal;
-use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{Condition, CounterId, KeyState, NO_EXPIRY, RecoveryStep, Unprotected};
-use lockgate_core::value::{MAX_FENCE, mode_of};
+use lockgate_core::recovery::{CounterId, KeyState, RecoveryStep, Unprotected};
+use lockgate_core::value::MAX_FENCE;
+use lockgate_store::recovery::RecoveryStore;
+use lockgate_store::reply::{Reply, command_to_resp};
+use lockgate_store::{KeyLayout, Result, StoreError, unexpected_reply};
 use lockgate_upstream::cluster::slot::Slot;
 
 /// One script blocks the master for about a millisecond.
@@ -59,7 +55,7 @@ impl MasterConnection {
     /// Returns the value of each of `counters`, which are sorted, or the redirect for it. A counter that is missing or damaged has the
     /// value 0.
     pub async fn read_counters(&mut self, counters: &[CounterId]) -> Result<Vec<Result<u64>>> {
-        let replies = self.call_on_counters(counters, |key| crate::reply::command_to_resp(&[b"GET", key])).await?;
+        let replies = self.call_on_counters(counters, |key| command_to_resp(&[b"GET", key])).await?;
         let value = |reply: Result<Reply>| match reply {
             Ok(Reply::Text(text)) => Ok(parse_decimal(&text).filter(|value| *value <= MAX_FENCE).unwrap_or(0)),
             Err(error) if error.is_redirect() => Err(error),
@@ -71,11 +67,7 @@ impl MasterConnection {
     /// Raises each of `counters`, which are sorted, above every fence and number that this node knows.
     pub async fn raise_counters(&mut self, counters: &[CounterId], store: &RecoveryStore<'_>) -> Result<()> {
         let mut uses_digest = false;
-        let encode = |key: &[u8]| {
-            let mut args = ScriptArgs::new(&[key], &[]);
-            args.push_with(|out| store.runner.write_number_terms(out, store.runner.fences.fence_floor()));
-            NUMBER.to_request(&args, std::mem::replace(&mut uses_digest, true))
-        };
+        let encode = |key: &[u8]| store.encode_counter_raise(key, std::mem::replace(&mut uses_digest, true));
         self.call_on_counters(counters, encode).await.map(drop)
     }
 
@@ -174,7 +166,7 @@ impl MasterConnection {
             let is_shared = steps[0].key.holder().is_some();
             let may_use_digest =
                 if is_shared { std::mem::replace(&mut has_shared_form, true) } else { self.has_restore_script };
-            self.send_on_keys(&encode_request(store, steps, may_use_digest, now));
+            self.send_on_keys(&store.encode_steps(steps, may_use_digest, now));
         }
         for steps in scripts {
             match self.receive_on_keys().await {
@@ -194,39 +186,4 @@ fn parse_outcomes(reply: Reply, count: usize) -> Result<Vec<StepOutcome>> {
         Reply::Error(line) => Err(StoreError::from_error_line(line)),
         _ => Err(unexpected_reply()),
     }
-}
-
-/// The command that runs `steps`: one on a hold key, or several on locks that share a counter.
-fn encode_request(store: &RecoveryStore<'_>, steps: &[RecoveryStep], uses_digest: bool, now: MonotonicTime) -> Vec<u8> {
-    let has_counter = steps.iter().any(|step| step.number > 0);
-    let names: Vec<&[u8]> = steps.iter().map(|step| step.key.lock_name()).collect();
-    let mut args = ScriptArgs::new(&names, &[]);
-    args.push_flag(has_counter);
-    for RecoveryStep { number, condition, lease, .. } in steps {
-        args.push_number(*number).push_with(|out| match condition {
-            Condition::Any => out.push(b'*'),
-            Condition::Free => {}
-            Condition::Equals(content) => out.extend([&b"="[..], content].concat()),
-        });
-        match lease {
-            None => args.push(b"").push_number(0),
-            Some((content, NO_EXPIRY)) => args.push(content).push(b""),
-            Some((content, until)) => args.push(content).push_number(until.micros_since(now).div_ceil(1000).max(1)),
-        };
-    }
-    let RecoveryStep { key, condition, lease, .. } = &steps[0];
-    if key.holder().is_some() {
-        let mode = lease.as_ref().map(|(value, _)| mode_of(value)).unwrap_or_default();
-        // The group may still be full of holds that have ended. More holds than permits only keep others waiting.
-        let room = match condition {
-            Condition::Any => format!("{},any", mode.limit().unwrap_or(0)).into_bytes(),
-            _ => join_options(mode),
-        };
-        store.group_args(key).append_to(&mut args, &room);
-    }
-    if has_counter {
-        let layout = store.runner.key_layout();
-        args.add_keys(&[&layout.counter_key_of_slot(layout.counter_slot(key))]);
-    }
-    RESTORE.to_request(&args, uses_digest)
 }

@@ -1,12 +1,12 @@
 //! Defines the inputs and the result of planning a node's next update of one register. The update applies as a whole or not at all, and so
 //! does the [`Plan`].
 
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::{SlotPlacements, SlotSet};
+
 use super::fields::GrantorStatus;
 use super::guards::{Guards, MasterClock};
-use crate::domain::MonotonicTime;
-use crate::recovery::roster::RosterEdit;
-use crate::recovery::slot_placements::SlotPlacements;
-use crate::recovery::slot_set::SlotSet;
+use crate::logic::RosterEdit;
 
 /// What the plan asks of the node that it runs on.
 pub trait GrantorNode {

@@ -1,9 +1,9 @@
 //! Record digests, which the nodes exchange in a recovery. A digest has a key's hash and the number and kind of its record, but no content.
 //! From all digests, each node finds the keys of which it has the latest record.
 
-use super::entry::{Entry, Role};
-use crate::domain::MonotonicTime;
-use crate::hash::stable_key_hash;
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::hash::stable_key_hash;
+use lockgate_core::recovery::{Entry, Role};
 
 /// The size of one encoded digest: the key's hash, and the number with the kind in its highest byte, both in little endian.
 pub const DIGEST_BYTES: usize = 16;

@@ -3,12 +3,15 @@
 //! A recovery is a *round*. Each node passes through the [`Phase`]s, and begins one only after all others have completed the one before.
 //! Nobody grants until all are done. A node that shows no progress for `failover.grace` is marked silent, and is no longer waited for.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::scope::{ExcludedSlots, MissedRound, SlotScope};
-use crate::domain::MonotonicTime;
-use crate::value::MAX_FENCE;
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::{ExcludedSlots, SlotScope};
+use lockgate_core::value::MAX_FENCE;
 
 // These names are stored. `docs/contributing/internals/recovery.md` maps them to the words of the code.
 const ROUND_FIELD: &str = "round";
@@ -190,6 +193,25 @@ impl LeaseCount {
             0 => self.unindexed,
             missing => HeldLeases { count: self.leases.count.min(self.unindexed.count + missing), ..self.leases },
         }
+    }
+}
+
+/// A round that has restored slots while a node was silent. Other nodes may have granted that node's locks since.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MissedRound {
+    pub first_fence: u64,
+    /// By the master's clock, in Unix seconds.
+    pub at_s: u64,
+}
+
+impl MissedRound {
+    fn encode(&self) -> String {
+        format!("{} {}", self.first_fence, self.at_s)
+    }
+
+    fn parse(text: &[u8]) -> Option<MissedRound> {
+        let (first_fence, at_s) = str::from_utf8(text).ok()?.split_once(' ')?;
+        Some(MissedRound { first_fence: first_fence.parse().ok()?, at_s: at_s.parse().ok()? })
     }
 }
 

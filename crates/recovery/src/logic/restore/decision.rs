@@ -1,10 +1,8 @@
 //! Decides what a recovery does with one key, given this node's record and what the master has.
 
-use super::record::{KeyState, NO_EXPIRY};
-use super::snapshot::Snapshot;
-use crate::domain::MonotonicTime;
-use crate::fair::is_token;
-use crate::value::is_same_hold;
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::fair::is_token;
+use lockgate_core::recovery::{Condition, KeyState, NO_EXPIRY, Snapshot, is_same_lock};
 
 /// What a node's record allows it to do with a key.
 #[derive(Debug, Clone, Copy)]
@@ -19,14 +17,6 @@ pub(super) enum Goal<'a> {
     Lengthen(&'a [u8], MonotonicTime),
     /// There is no lease. Holders that were released are removed.
     Clear,
-}
-
-/// When a write takes effect. Unless it is `Any`, a key that has the content already is only lengthened.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Condition {
-    Any,
-    Free,
-    Equals(Vec<u8>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,11 +77,4 @@ fn remainder(content: &[u8], has_ended: impl Fn(&[u8]) -> bool) -> Option<Vec<u8
     let has_tokens = snapshot.holders().next().is_some();
     let is_held = snapshot.names().any(|name| (is_token(name) || !has_tokens) && !has_ended(name));
     is_held.then(|| snapshot.encode_without(has_ended))
-}
-
-pub(super) fn is_same_lock(found: &[u8], lease: &[u8]) -> bool {
-    match Snapshot::parse(found).zip(Snapshot::parse(lease)) {
-        Some((found, lease)) => found == lease || lease.holders().any(|holder| found.get(holder).is_some()),
-        None => is_same_hold(found, lease),
-    }
 }

@@ -3,12 +3,14 @@
 use std::ops::Range;
 
 use futures_util::future::try_join_all;
+use lockgate_store::plain::call;
+use lockgate_store::recovery::RecoveryStore;
+use lockgate_store::reply::Reply;
+use lockgate_store::{ErrorKind, Result, companion};
 
-use crate::companion;
-use crate::error::{ErrorKind, Result};
-use crate::plain::call;
-use crate::reply::Reply;
-use lockgate_core::recovery::{EncodedChunk, IndexManifest, LeaseCount, Roster, StoredIndex};
+use super::roster_reply::parse_roster;
+use crate::logic::{IndexManifest, LeaseCount, NodeRecord, Roster, StoredIndex};
+use lockgate_core::recovery::EncodedChunk;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
 
@@ -26,7 +28,7 @@ pub struct IndexStore<'a> {
 /// Reads a roster without a script, so that a node which has not used locks stays out of recoveries.
 pub async fn read_roster(service: &LinkCaller, roster_slot: Option<Slot>) -> Result<Roster> {
     let [roster, _] = companion::roster_keys(roster_slot);
-    Ok(super::parse_roster(call(service, &[b"HGETALL", &roster]).await?.as_array()?))
+    Ok(parse_roster(call(service, &[b"HGETALL", &roster]).await?.as_array()?))
 }
 
 pub async fn delete_roster(service: &LinkCaller, slot: Slot) -> Result<()> {
@@ -44,7 +46,24 @@ pub async fn delete_roster_fields(service: &LinkCaller, slot: Slot, fields: &[St
 /// Reads the roster of a master's rounds for slots.
 pub async fn read_slot_roster(service: &LinkCaller, steady_slot: Slot) -> Result<Roster> {
     let [roster, _] = companion::slot_roster_keys(steady_slot);
-    Ok(super::parse_roster(call(service, &[b"HGETALL", &roster]).await?.as_array()?))
+    Ok(parse_roster(call(service, &[b"HGETALL", &roster]).await?.as_array()?))
+}
+
+/// Stores the count of `node`'s leases in the roster of the master with `first_slot`, if its epoch is open. Returns whether that
+/// roster has lost the node's record, as in a flush.
+pub async fn write_lease_count(
+    store: &RecoveryStore<'_>,
+    caller: &LinkCaller,
+    first_slot: Option<Slot>,
+    node: &str,
+    count: LeaseCount,
+) -> Result<bool> {
+    let [roster, _] = companion::roster_keys(first_slot);
+    let Some(caller) = store.pin_to_open_master(caller, &roster).await? else { return Ok(false) };
+    let (field, value) = (LeaseCount::field(node), count.encode());
+    let is_new_field = call(&caller, &[b"HSET", &roster, field.as_bytes(), value.as_bytes()]).await?.as_integer()? == 1;
+    let record_field = NodeRecord::field(node);
+    Ok(is_new_field && matches!(call(&caller, &[b"HGET", &roster, record_field.as_bytes()]).await?, Reply::Nil))
 }
 
 impl IndexStore<'_> {

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use lockgate_core::recovery::LeaseCopy;
+use lockgate_core::recovery::{LeaseCopy, PermitSource};
 use lockgate_node::peers::{RpcOrigin, query};
-use lockgate_store::GrantGate;
 use lockgate_upstream::router::Router;
 
+use super::gate::RegisterGate;
 use crate::context::RecoveryContext;
 use crate::messages::{ANSWER_TIMEOUT, RecoveryPeers};
 
@@ -36,13 +36,13 @@ struct Recipient {
 
 struct Copier<'a> {
     recovery: &'a RecoveryContext,
-    gate: &'a GrantGate,
+    gate: &'a RegisterGate,
     recipients: RefCell<BTreeMap<Arc<str>, Recipient>>,
 }
 
 /// Runs until dropped.
 pub async fn copy_long_leases(recovery: &RecoveryContext) {
-    let Some(gate) = recovery.node.store.leases().grant_gate() else { return std::future::pending().await };
+    let Some(gate) = recovery.grant_gate.as_deref() else { return std::future::pending().await };
     let copier = Copier { recovery, gate, recipients: RefCell::default() };
     tokio::join!(biased; copier.follow_peers(), copier.send_batches());
 }
@@ -214,7 +214,7 @@ impl RecoveryPeers {
                 node.rpc.respond::<query::CopyLeases>(&sender, request_id, &is_kept);
             }
         };
-        if self.node.store.leases().grant_gate().is_none() || self.node.membership.is_handing_over() {
+        if !self.node.settings.has_register() || self.node.membership.is_handing_over() {
             return respond(false);
         }
         if !copies.is_empty() {

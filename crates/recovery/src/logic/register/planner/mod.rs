@@ -4,14 +4,15 @@
 mod joining;
 mod slots;
 
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::SlotSet;
+
 use super::fields::{Grantor, GrantorStatus, Register};
 use super::plan::{Departure, GrantorNode, MasterFacts, Plan};
 use super::registration::{ObservedGrantor, Registration};
 use super::state::{GrantorState, RegistrationId};
 use super::unreconciled::{MissingLeases, UnreconciledRecovery};
-use crate::domain::MonotonicTime;
-use crate::recovery::roster::RosterEdit;
-use crate::recovery::slot_set::SlotSet;
+use crate::logic::RosterEdit;
 
 impl GrantorState {
     /// The next update of the master's roster. It has no edits if the roster only has to be read.

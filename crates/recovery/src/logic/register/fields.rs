@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::recovery::roster::{Roster, RosterEdit};
-use crate::recovery::slot_placements::SlotPlacements;
-use crate::recovery::slot_set::SlotSet;
+use lockgate_core::recovery::{SlotPlacements, SlotSet};
+
+use crate::logic::{Roster, RosterEdit};
 
 const GRANTOR_FIELD_PREFIX: &str = "grantor:";
 /// Says that a grantor has decided what the master may have lost, and lists the slots for which that holds.

@@ -88,15 +88,15 @@ fn a_lease_that_stands_in_is_overwritten_although_the_later_state_has_expired_af
     let mut nodes = [ledger(&[(10, Take(ANN))]), ledger(&[(20, Leave(BOB))])];
     let mut round = TestRound::digest(&nodes, 0, None, Trust::Full);
     let (mut claims, mut locks) = (Vec::new(), DigestSet::default());
-    nodes[0].collect_unclaimed_locks(&round.digests, &mut claims);
+    collect_unclaimed_locks(&nodes[0], &round.digests, &mut claims);
     locks.extend(claims);
     round.decision(&mut nodes[..1]);
     assert_eq!(round.value.as_deref(), Some(ANN));
 
     let peer = &mut nodes[1];
-    peer.apply_digests(&round.digests, &round.cutoffs, round.trust, later());
-    peer.claim_locks(&locks, &round.cutoffs, later());
-    let steps = peer.recovery_steps(WritePhase::Restore, (&round.digests, &round.cutoffs, round.trust), later());
+    apply_digests(peer, &round.digests, &round.cutoffs, round.trust, later());
+    claim_locks(peer, &locks, &round.cutoffs, later());
+    let steps = recovery_steps(peer, WritePhase::Restore, (&round.digests, &round.cutoffs, round.trust), later());
     let lease = Some((BOB.to_vec(), NOW.plus_ms(LEASE_MS)));
     assert_eq!(steps, [RecoveryStep { key: key(), number: 20, condition: Condition::Any, lease }]);
 }

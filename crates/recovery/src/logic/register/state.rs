@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::bound::{LeaseStep, RecentLeases, SHORT_LEASE_MAX_MS};
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::{LeaseStep, OpenPermit, Permit, PermitSource, SHORT_LEASE_MAX_MS, SLOT_COUNT, SlotSet};
+
+use super::bound::RecentLeases;
 use super::fields::{GrantorStatus, Register};
 use super::guards::{GuardStatus, Guards};
 use super::plan::{GrantorNode, MasterFacts, Plan};
 use super::registration::{ObservedGrantor, Registration};
 use super::unreconciled::UnreconciledRecovery;
-use crate::domain::MonotonicTime;
-use crate::recovery::roster::Roster;
-use crate::recovery::round_trip::RoundTrip;
-use crate::recovery::slot_set::{SLOT_COUNT, SlotSet};
+use crate::logic::{Roster, RoundTrip};
 
 /// A bound stays for this long after its last use, so that a node with occasional locks need not raise it for each.
 const LINGER_MS: u64 = 5000;
@@ -24,24 +24,6 @@ const PATIENCE_GRACES: u64 = 3;
 /// Stands for this node's registration with one master in one epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RegistrationId(u64);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Permit {
-    /// Leases may be acknowledged.
-    Full,
-    /// Extensions may be acknowledged, and nothing is granted until then.
-    Guarded(MonotonicTime),
-    /// This node is no grantor there at the moment.
-    None,
-}
-
-/// What may be acknowledged in all slots, without a look at the key.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct OpenPermit {
-    pub until: MonotonicTime,
-    /// A set of [`LeaseStep::bit`]s.
-    pub steps: u64,
-}
 
 /// An entry of this node that the other nodes have yet to see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,11 +137,6 @@ impl GrantorState {
         self.strict_limit_ms().unwrap_or(0)
     }
 
-    /// Records that leases with these [`LeaseStep::bit`]s are about to be acknowledged.
-    pub fn record_leases(&mut self, steps: u64, now: MonotonicTime) {
-        self.recent.record(steps, now);
-    }
-
     /// Lets the bound fall. Call it before each plan.
     pub fn on_tick(&mut self, node: &impl GrantorNode) {
         let now = node.now();
@@ -231,11 +208,6 @@ impl GrantorState {
         true
     }
 
-    /// Makes leases wait until a peer that has just appeared has read the registers too.
-    pub fn on_new_peer(&mut self) {
-        self.registrations.values_mut().for_each(Registration::forget_seen);
-    }
-
     /// Makes leases wait for another refresh. When a peer has not answered, that shows that the fault is not the master's.
     pub fn require_refresh(&mut self, now: MonotonicTime) {
         self.registrations.values_mut().for_each(|known| known.require_refresh(now));
@@ -250,11 +222,6 @@ impl GrantorState {
             known.slots.extend_from(slots);
             self.undecided_slots.subtract(slots);
         }
-    }
-
-    /// Ends all guards, and returns how many of them stopped grants. The next updates remove them from the registers.
-    pub fn end_guards(&mut self) -> usize {
-        self.guards.end_all()
     }
 
     /// Whether this node begins a guard if it misses `node`. By default it does not for one that had ended before it came, such as the
@@ -416,43 +383,6 @@ impl GrantorState {
         self.unreconciled.iter().any(|unreconciled| unreconciled.slots.overlaps(slots))
     }
 
-    /// For a lease of `step` in `slot`.
-    pub fn permit(&self, slot: u16, step: LeaseStep, now: MonotonicTime) -> Permit {
-        let bound_ms = step.bound_ms(self.strict_limit_ms());
-        let mut of_slot = self.registrations.values().filter(|known| known.slots.contains(slot));
-        let is_exempt = of_slot.clone().any(|known| known.is_exempt);
-        let is_undecided = self.unreconciled.iter().any(|unreconciled| unreconciled.slots.contains(slot));
-        if !of_slot.any(|known| known.permits(bound_ms, now)) || (is_undecided && !is_exempt) {
-            return Permit::None;
-        }
-        self.guards.end_in(slot, now).map_or(Permit::Full, Permit::Guarded)
-    }
-
-    pub fn open_permit(&self, now: MonotonicTime) -> OpenPermit {
-        let is_used = |known: &Registration| known.is_valid(now) && !known.slots.is_empty();
-        let used = || self.registrations.values().filter(|known| is_used(known));
-        let is_decided = self.unreconciled.is_empty() || used().all(|known| known.is_exempt);
-        if !is_decided || self.guards.status(now).is_some() || !self.has_all_slots(is_used) {
-            return OpenPermit::default();
-        }
-        let is_permitted =
-            |step: &LeaseStep| used().all(|known| known.permits(step.bound_ms(self.strict_limit_ms()), now));
-        let ends = used().filter(|known| !known.is_exempt).map(|known| known.valid_until);
-        OpenPermit {
-            until: ends.min().unwrap_or(MonotonicTime(u64::MAX)),
-            steps: LeaseStep::all().filter(is_permitted).map(LeaseStep::bit).sum(),
-        }
-    }
-
-    /// The slots in which a guard may be about to begin.
-    pub fn undecided_slots(&self) -> &SlotSet {
-        &self.undecided_slots
-    }
-
-    pub fn guard_end_in(&self, slot: u16, now: MonotonicTime) -> Option<MonotonicTime> {
-        self.guards.end_in(slot, now)
-    }
-
     pub fn guard_status(&self, now: MonotonicTime) -> Option<GuardStatus> {
         self.guards.status(now)
     }
@@ -484,5 +414,58 @@ impl GrantorState {
         self.registrations
             .values()
             .any(|known| known.others.get(node).is_some_and(|other| other.grantor.lease_max_ms > 0))
+    }
+}
+
+impl PermitSource for GrantorState {
+    fn record_leases(&mut self, steps: u64, now: MonotonicTime) {
+        self.recent.record(steps, now);
+    }
+
+    fn on_new_peer(&mut self) {
+        self.registrations.values_mut().for_each(Registration::forget_seen);
+    }
+
+    fn end_guards(&mut self) -> usize {
+        self.guards.end_all()
+    }
+
+    fn permit(&self, slot: u16, step: LeaseStep, now: MonotonicTime) -> Permit {
+        let bound_ms = step.bound_ms(self.strict_limit_ms());
+        let mut of_slot = self.registrations.values().filter(|known| known.slots.contains(slot));
+        let is_exempt = of_slot.clone().any(|known| known.is_exempt);
+        let is_undecided = self.unreconciled.iter().any(|unreconciled| unreconciled.slots.contains(slot));
+        if !of_slot.any(|known| known.permits(bound_ms, now)) || (is_undecided && !is_exempt) {
+            return Permit::None;
+        }
+        self.guards.end_in(slot, now).map_or(Permit::Full, Permit::Guarded)
+    }
+
+    fn open_permit(&self, now: MonotonicTime) -> OpenPermit {
+        let is_used = |known: &Registration| known.is_valid(now) && !known.slots.is_empty();
+        let used = || self.registrations.values().filter(|known| is_used(known));
+        let is_decided = self.unreconciled.is_empty() || used().all(|known| known.is_exempt);
+        if !is_decided || self.guards.status(now).is_some() || !self.has_all_slots(is_used) {
+            return OpenPermit::default();
+        }
+        let is_permitted =
+            |step: &LeaseStep| used().all(|known| known.permits(step.bound_ms(self.strict_limit_ms()), now));
+        let ends = used().filter(|known| !known.is_exempt).map(|known| known.valid_until);
+        OpenPermit {
+            until: ends.min().unwrap_or(MonotonicTime(u64::MAX)),
+            steps: LeaseStep::all().filter(is_permitted).map(LeaseStep::bit).sum(),
+        }
+    }
+
+    fn undecided_slots(&self) -> &SlotSet {
+        &self.undecided_slots
+    }
+
+    fn guard_end_in(&self, slot: u16, now: MonotonicTime) -> Option<MonotonicTime> {
+        self.guards.end_in(slot, now)
+    }
+
+    fn has_guard(&self, now: MonotonicTime) -> bool {
+        self.guards.status(now).is_some()
     }
 }

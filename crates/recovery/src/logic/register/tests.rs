@@ -1,9 +1,11 @@
 use std::collections::BTreeMap;
 
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::{LeaseStep, Permit, PermitSource, SlotPlacements, SlotSet};
+
 use super::fields::GUARD_FIELD;
 use super::*;
-use crate::domain::MonotonicTime;
-use crate::recovery::{Roster, RoundTrip, SlotPlacements, SlotSet};
+use crate::logic::{Roster, RoundTrip};
 
 const GRACE_MS: u64 = 3000;
 const TICK_MS: u64 = 500;

@@ -1,10 +1,10 @@
 //! Decides which of a master's slots a grantor may serve. A slot that has moved unseen may come from a master that has failed.
 
+use lockgate_core::recovery::{SlotPlacements, SlotSet};
+
 use super::Planner;
-use crate::recovery::register::fields::GrantorStatus;
-use crate::recovery::register::plan::GrantorNode;
-use crate::recovery::slot_placements::SlotPlacements;
-use crate::recovery::slot_set::SlotSet;
+use crate::logic::register::fields::GrantorStatus;
+use crate::logic::register::plan::GrantorNode;
 
 impl<N: GrantorNode> Planner<'_, N> {
     /// The master's slots that this node has not followed since a grantor last decided their guards.

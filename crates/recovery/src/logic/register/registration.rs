@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::{SlotPlacements, SlotSet};
+
 use super::fields::{Grantor, GrantorStatus, Register};
-use crate::domain::MonotonicTime;
-use crate::recovery::round_trip::RoundTrip;
-use crate::recovery::slot_placements::SlotPlacements;
-use crate::recovery::slot_set::SlotSet;
+use crate::logic::RoundTrip;
 
 /// A gap between two reads counts as at most this fraction of `failover.grace`, so that a master's stall makes no node look silent.
 const GAP_COUNTED_DIVISOR: u64 = 4;
