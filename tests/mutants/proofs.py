@@ -91,6 +91,7 @@ WITH_SERVERS = {
     "crates/libraries/src/logic/fair": (BEHAVIOUR, "locks/fair"),
     "crates/store/src/recovery": (BEHAVIOUR, "locks/data", "upstream/recovery"),
     "crates/store/src/forwarded": (BEHAVIOUR, "locks/data", "upstream/recovery"),
+    "crates/store/src/permits": ("upstream/recovery", "upstream/split_brain"),
     "crates/recovery": ("upstream/recovery",),
     "crates/libraries/src/detection": ("locks/data",),
     "crates/libraries/src/fair": (BEHAVIOUR, "locks/fair"),

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use lockgate_core::detect::TokenForm;
-use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_store::Store;
+use lockgate_core::domain::MonotonicTime;
+use lockgate_store::{LeaseRegistry, Store};
 use lockgate_telemetry::events::EventHub;
 use lockgate_upstream::confirmation::MasterConfirmation;
 
@@ -31,14 +30,10 @@ pub struct Node {
 }
 
 impl Node {
-    /// `token_form_of` returns the form of a key's tokens, if it is a detected lock.
-    pub fn new(
-        settings: Arc<LockSettings>,
-        token_form_of: impl Fn(&LockKey) -> Option<TokenForm> + Send + Sync + 'static,
-    ) -> Self {
+    pub fn new(settings: Arc<LockSettings>, leases: Arc<LeaseRegistry>) -> Self {
         let clock = Clock::start(settings.clock.clone());
         let me = local_node(&settings, clock.unix_us_at(MonotonicTime::default()));
-        let store = new_store(&settings, &me, token_form_of);
+        let store = new_store(&settings, &me, leases);
         let events = EventHub::new(me.id.clone(), settings.event_buffer_size);
         let membership = Arc::new(Membership::new(me, settings.signing_key.clone()));
         membership.roster().roster_db = store.leases().roster_db().clone();
@@ -58,12 +53,7 @@ impl Node {
     }
 }
 
-fn new_store(
-    settings: &LockSettings,
-    me: &LocalNode,
-    token_form_of: impl Fn(&LockKey) -> Option<TokenForm> + Send + Sync + 'static,
-) -> Arc<Store> {
-    let leases = settings.lease_registry(token_form_of).with_url_db(settings.url_db);
+fn new_store(settings: &LockSettings, me: &LocalNode, leases: Arc<LeaseRegistry>) -> Arc<Store> {
     let store = Store::new(me.id.clone(), settings.clock.clone(), settings.queue_ttl_ms())
         .with_key_layout(settings.key_layout)
         .with_lease_registry(leases);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use lockgate_core::domain::{LockKey, PriorityLevel};
 use lockgate_resp::protocol::handshake::is_wrong_password;
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
-use lockgate_store::StoreError;
 use lockgate_store::plain::NativeSetNxError;
+use lockgate_store::{NoPermit, StoreError};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::confirmation::MasterUnconfirmed;
 use lockgate_upstream::connect::incompatibility::Incompatibility;
@@ -146,18 +146,6 @@ pub enum Unconfirmed {
     Master(#[from] MasterUnconfirmed),
     #[error(transparent)]
     Permit(#[from] NoPermit),
-}
-
-/// Why the register lets no lease be acknowledged.
-#[derive(Debug, Clone, Copy, thiserror::Error)]
-pub enum NoPermit {
-    #[error(
-        "the restart guard lasts another {} s, as the master may have lost locks that no running node knows",
-        .left_ms.div_ceil(1000)
-    )]
-    RestartGuard { left_ms: u64 },
-    #[error("{}", lockgate_store::NO_PERMIT_REASON)]
-    NoGrantor,
 }
 
 impl Unconfirmed {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use lockgate_locks::Locks;
 use lockgate_node::Node;
+use lockgate_store::RegistryControl;
 
 use crate::context::RecoveryContext;
 use crate::index_requests::IndexRequests;
@@ -12,10 +13,11 @@ use crate::register::gate::require_permits;
 use crate::register::registrars::Registrars;
 use crate::status::RecoveryState;
 
-pub fn assemble(node: &Arc<Node>, locks: &Locks) -> RecoveryContext {
-    let grant_gate = require_permits(node);
-    let state = Arc::new(RecoveryState::new(node.clone(), grant_gate.clone()));
-    let peers = Arc::new(RecoveryPeers::new(node.clone(), state.clone(), locks.tables.wait_queues.clone()));
+pub fn assemble(node: &Arc<Node>, locks: &Locks, leases: RegistryControl) -> RecoveryContext {
+    let grant_gate = require_permits(node, &leases);
+    let state = Arc::new(RecoveryState::new(node.clone(), leases.clone(), grant_gate.clone()));
+    let peers =
+        Arc::new(RecoveryPeers::new(node.clone(), leases.clone(), state.clone(), locks.tables.wait_queues.clone()));
     RecoveryContext {
         node: node.clone(),
         keepalives: locks.tables.keepalives.clone(),
@@ -23,6 +25,7 @@ pub fn assemble(node: &Arc<Node>, locks: &Locks) -> RecoveryContext {
         registrars: Registrars::new(&node.settings, &peers.own_name()),
         lease_index: IndexRequests::default(),
         former_homes: Default::default(),
+        leases,
         grant_gate,
         peers,
         state,

@@ -68,7 +68,7 @@ pub fn log_wait(recovery: &RecoveryContext, master: &Address, until: Instant) {
 
 /// Finds out on which of its first masters this node has to wait, and ends those waits in time.
 pub async fn check_first_masters(recovery: &RecoveryContext, router: &Rc<Router>) {
-    let Some(gate) = recovery.node.store.leases().gate() else { return };
+    let Some(gate) = recovery.leases.gate() else { return };
     if recovery.node.settings.is_upstream_embedded {
         return gate.start_waits.mark_known();
     }
@@ -116,7 +116,7 @@ async fn find_wait(
     recovery: &RecoveryContext,
     master: &LockMaster,
 ) -> Result<Option<(StartWait, MasterConnection)>, StoreError> {
-    let mut connection = MasterConnection::open(master, recovery.node.store.leases().clone()).await?;
+    let mut connection = MasterConnection::open(master, recovery.leases.clone()).await?;
     let (identity, _) = connection.identify().await?;
     let until = rejoin_deadline(recovery, master, &mut connection, &identity).await?.filter(|_| !identity.is_replica);
     match until {

@@ -86,7 +86,7 @@ impl<'a> Connections<'a> {
             let mut connection = match open {
                 Some(connection) => connection,
                 None => {
-                    let leases = self.recovery.node.store.leases().clone();
+                    let leases = self.recovery.leases.clone();
                     let mut connection = MasterConnection::open_to_importer(master.links.clone(), leases).await?;
                     verify(&mut connection, &master.identity).await?;
                     connection

@@ -9,10 +9,13 @@ use lockgate_core::recovery::Unprotected;
 use lockgate_locks::holds::KeepaliveRegistry;
 use lockgate_node::Node;
 use lockgate_node::peers::RPC_TIMEOUT;
+use lockgate_store::RegistryControl;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::confirmation::MasterConfirmation;
+use lockgate_upstream::epoch::EpochGate;
 use lockgate_upstream::router::Router;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::former_homes::FormerHomes;
 use crate::index_requests::IndexRequests;
@@ -34,15 +37,26 @@ pub struct RecoveryContext {
     pub master_confirmation: Arc<MasterConfirmation>,
     pub registrars: Registrars,
     pub lease_index: IndexRequests,
+    pub(super) leases: RegistryControl,
     /// `None` if this node keeps no register.
     pub(super) grant_gate: Option<Arc<RegisterGate>>,
     pub(super) former_homes: Mutex<FormerHomes>,
 }
 
 impl RecoveryContext {
+    /// The gate that this node's links must pass before they send lock scripts; `None` without recovery.
+    pub fn epoch_gate(&self) -> Option<&Arc<EpochGate>> {
+        self.leases.gate()
+    }
+
+    /// Notified when [`LeaseChecks`](crate::LeaseChecks) may have keys to read.
+    pub fn check_requested(&self) -> &Notify {
+        self.leases.check_requested()
+    }
+
     /// Lockgate's own caller in the database of the rosters.
     pub(super) fn roster_caller(&self, router: &Rc<Router>) -> LinkCaller {
-        router.service_caller(self.node.store.leases().roster_db().get())
+        router.service_caller(self.leases.roster_db().get())
     }
 
     /// Whether `node` is known to have ended, so that waiting for it is useless.
@@ -65,7 +79,7 @@ impl RecoveryContext {
 
     /// Whether the ledgers have dropped, for lack of memory, something that this node has acknowledged.
     pub(super) fn has_dropped_records(&self) -> bool {
-        let usage = self.node.store.leases().usage();
+        let usage = self.leases.usage();
         usage.unprotected[Unprotected::Memory] > 0 || usage.has_forgotten_ends
     }
 

@@ -33,7 +33,7 @@ const FORMER_SLOT_RETENTION: Duration = Duration::from_secs(60);
 
 /// Takes over the leases of the nodes that stop, crash or have ended before this one started, until dropped.
 pub async fn take_over_leases(recovery: &RecoveryContext, router: &Rc<Router>) {
-    if recovery.node.store.leases().gate().is_none() {
+    if recovery.leases.gate().is_none() {
         return std::future::pending().await;
     }
     let successor = Successor::new(recovery, router);
@@ -137,9 +137,9 @@ impl DepartedNodes<'_> {
     /// The counters whose change calls for another read of the rosters. A new master can still have indexes that were deleted, and while
     /// this node was not subscribed, a peer can have come and gone unseen.
     fn change_counters(&self) -> [u64; 5] {
-        let left_epochs = self.recovery.node.store.leases().gate().map_or(0, |gate| gate.left_count());
+        let left_epochs = self.recovery.leases.gate().map_or(0, |gate| gate.left_count());
         let listed_departures = self.recovery.state.listed_nodes().departure_count();
-        let roster_db = self.recovery.node.store.leases().roster_db().get();
+        let roster_db = self.recovery.leases.roster_db().get();
         let peers = self.recovery.node.membership.roster();
         [peers.departure_count(), peers.subscription_id(), left_epochs, listed_departures, roster_db.into()]
     }

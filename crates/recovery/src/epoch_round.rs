@@ -88,7 +88,7 @@ impl<'a> EpochRound<'a> {
     /// Recovers an epoch that is new to this node.
     pub async fn recover(mut self, connections: &mut Connections<'_>) -> Result<Recovered, StoreError> {
         let (cluster, started_at) = (self.router.cluster_state(), self.recovery.node.clock.now());
-        let (owned, round_started_at) = (self.master.keys.slots(), self.recovery.node.store.leases().now());
+        let (owned, round_started_at) = (self.master.keys.slots(), self.recovery.leases.now());
         let (mut slots, mut begun_at) = (owned.clone(), Default::default());
         if let Some(cluster) = &cluster {
             cluster.slots.update(|table| {
@@ -100,7 +100,7 @@ impl<'a> EpochRound<'a> {
         }
         // A master that this node meets for the first time has lost nothing.
         if self.has_failed_over() {
-            self.highest = highest_numbers(self.recovery.node.store.leases(), |slot| slots.contains(slot.number()));
+            self.highest = highest_numbers(&self.recovery.leases, |slot| slots.contains(slot.number()));
         }
         let (mut runner, outcome) = self.take_part(connections, RoundTarget::NewEpoch).await;
         let (excluded, is_alone) = match outcome {
@@ -136,12 +136,12 @@ impl<'a> EpochRound<'a> {
         let cluster = self.router.cluster_state().filter(|_| !self.has_failed_over() && !lacks_channels(recovery));
         let Some(begun_at) = cluster.map(|cluster| cluster.slots.version()) else { return Ok(false) };
         let (store, connection) = (&recovery.node.store, &mut connections.owner);
-        let started_at = store.leases().now();
+        let started_at = self.recovery.leases.now();
         verify(connection, identity).await?;
         if !was_recovered(self.master, connection, identity).await? {
             return Ok(false);
         }
-        store.leases().numbers().raise_all(store.fences().fence_floor() - 1);
+        self.recovery.leases.numbers().raise_all(store.fences().fence_floor() - 1);
         self.open_slots(connections, begun_at, &ExcludedSlots::default()).await?;
         self.report_to_register(started_at, &Roster::default(), false);
         Ok(true)
@@ -300,10 +300,7 @@ impl<'a> EpochRound<'a> {
         if roster.round_state().first_fence == 0 {
             self.recovery.peers.check_own_locks().await;
         }
-        restorer.begin(
-            all_records(self.recovery.node.store.leases(), |slot| self.master.keys.has_slot(slot)),
-            Trust::Partial,
-        );
+        restorer.begin(all_records(&self.recovery.leases, |slot| self.master.keys.has_slot(slot)), Trust::Partial);
         let free_bytes = connections.owner.free_memory().await?.unwrap_or(u64::MAX);
         let fits = (restorer.own_digests(DigestList::Records).len() * DIGEST_BYTES) as u64
             <= free_bytes / DIGESTS_MEMORY_DIVISOR;
@@ -318,7 +315,7 @@ impl<'a> EpochRound<'a> {
         let RecoveryContext { node, state, .. } = self.recovery;
         let Restorer { trust, cutoffs, .. } = &runner.restorer;
         let store = &node.store;
-        store.leases().numbers().raise_all(store.fences().fence_floor() - 1);
+        self.recovery.leases.numbers().raise_all(store.fences().fence_floor() - 1);
         // Nodes that knew of no failover can have left the counters below this node's records.
         if matches!(trust, Trust::Full | Trust::Late { first_fence: 0, .. }) {
             let stored = stored_counters(runner.connections, cutoffs.keys());
@@ -395,7 +392,7 @@ impl RoundDriver for EpochRound<'_> {
             && let Some(deadline) =
                 rejoin_deadline(self.recovery, self.master, &mut connections.owner, &self.epoch.identity).await?
         {
-            if !self.recovery.node.store.leases().is_starting() {
+            if !self.recovery.leases.is_starting() {
                 log_wait(self.recovery, &self.epoch.address, deadline);
             }
             while !self.is_listed(&read.0) && Instant::now() < deadline {

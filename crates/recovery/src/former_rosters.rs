@@ -26,7 +26,7 @@ const CONCURRENT_DELETIONS: usize = 64;
 
 /// Runs until dropped.
 pub async fn delete_former_rosters(recovery: &RecoveryContext, router: &Rc<Router>) {
-    wait_until_in_use(&recovery.node.store).await;
+    wait_until_in_use(&recovery.leases).await;
     if router.cluster_state().is_none() {
         return std::future::pending().await;
     }

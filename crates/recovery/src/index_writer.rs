@@ -48,7 +48,7 @@ impl<'a> IndexWriter<'a> {
     }
 
     pub async fn run(mut self) {
-        let gate = wait_until_in_use(&self.recovery.node.store).await;
+        let gate = wait_until_in_use(&self.recovery.leases).await;
         let mut requests = self.recovery.lease_index.request.subscribe();
         let mut writes = FuturesUnordered::new();
         let mut due_at = Instant::now();
@@ -105,7 +105,7 @@ impl<'a> IndexWriter<'a> {
             .values_mut()
             .filter(|index| index.master.is_none())
             .for_each(|index| index.slots = SlotSet::default());
-        let leases = self.recovery.node.store.leases();
+        let leases = &self.recovery.leases;
         for ledger in leases.ledgers().iter().filter(|_| !arrived.is_empty()) {
             ledger.lock().reindex_slots(|slot| arrived.contains(slot), leases.now());
         }
@@ -119,7 +119,7 @@ impl<'a> IndexWriter<'a> {
         self.request = request;
         let (slots, mut indexes): (Vec<_>, Vec<_>) =
             self.indexes.values_mut().map(|index| (&index.slots, &mut index.lease_index.due)).unzip();
-        let leases = self.recovery.node.store.leases();
+        let leases = &self.recovery.leases;
         let index_of = |slot| slots.iter().position(|slots| slots.contains(slot));
         leases
             .ledgers()
@@ -128,7 +128,7 @@ impl<'a> IndexWriter<'a> {
     }
 
     fn next_steps(&mut self) -> Vec<(IndexWrite<'a>, IndexStep)> {
-        let leases = self.recovery.node.store.leases();
+        let leases = &self.recovery.leases;
         let (totals, now) = (leases.lease_totals(), leases.now());
         let current = || self.indexes.values().filter(|index| index.master.is_some());
         let key_count: u64 = current().map(|index| index.lease_index.written.manifest.key_count).sum();
@@ -163,7 +163,7 @@ impl<'a> IndexWriter<'a> {
     }
 
     fn on_result(&mut self, roster_slot: Option<Slot>, result: StepResult) {
-        let leases = self.recovery.node.store.leases();
+        let leases = &self.recovery.leases;
         let Some(MasterIndex { lease_index: index, .. }) = self.indexes.get_mut(&roster_slot) else { return };
         let (version, was_complete) = (index.written.manifest.version, !index.is_refused());
         index.on_result(result, leases.now());

@@ -71,12 +71,12 @@ impl IndexWrite<'_> {
     }
 
     fn new_expiry(&self) -> MonotonicTime {
-        let leases = self.recovery.node.store.leases();
+        let leases = &self.recovery.leases;
         index_expiry(leases.lease_totals(), leases.now())
     }
 
     fn lifetime_ms(&self, until: MonotonicTime) -> u64 {
-        (until.micros_since(self.recovery.node.store.leases().now()) / 1000).max(1)
+        (until.micros_since(self.recovery.leases.now()) / 1000).max(1)
     }
 
     /// The size to which the index may grow, if it is to grow from `from_bytes` to `to_bytes`.
@@ -86,13 +86,12 @@ impl IndexWrite<'_> {
         else {
             return Ok(u64::MAX);
         };
-        let free_bytes =
-            MasterConnection::open(master, self.recovery.node.store.leases().clone()).await?.free_memory().await?;
+        let free_bytes = MasterConnection::open(master, self.recovery.leases.clone()).await?.free_memory().await?;
         Ok(free_bytes.map_or(u64::MAX, |bytes| (bytes + self.written.bytes) / MEMORY_DIVISOR))
     }
 
     async fn collect(&self, detail: IndexDetail) -> Vec<EncodedChunk> {
-        let leases = self.recovery.node.store.leases();
+        let leases = &self.recovery.leases;
         let mut index = ChunkWriter::default();
         for ledger in leases.ledgers() {
             let count_before = index.key_count();

@@ -19,11 +19,11 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn write_lease_counts(recovery: &RecoveryContext, router: &Rc<Router>) {
-    let RecoveryContext { peers, state, .. } = recovery;
+    let RecoveryContext { peers, state, leases, .. } = recovery;
     let Node { store, .. } = &*recovery.node;
     let name = peers.own_name();
     loop {
-        store.leases().wait_for_count_request().await;
+        leases.wait_for_count_request().await;
         // The shards behind one endpoint fail over unseen, so no lock there counts as protected.
         if store.key_layout() == KeyLayout::Sharded || peers.is_stopping() {
             continue;
@@ -41,12 +41,11 @@ pub async fn write_lease_counts(recovery: &RecoveryContext, router: &Rc<Router>)
     }
 }
 
-pub(super) fn count_leases(RecoveryContext { node, lease_index, .. }: &RecoveryContext) -> LeaseCount {
-    let Node { clock, store, .. } = &**node;
-    let (now, now_unix_ms) = (store.leases().now(), clock.now_unix_ms());
+pub(super) fn count_leases(RecoveryContext { node, leases, lease_index, .. }: &RecoveryContext) -> LeaseCount {
+    let (now, now_unix_ms) = (leases.now(), node.clock.now_unix_ms());
     let mut held = LeaseTotals::default();
     let mut unindexed = LeaseTotals::default();
-    for ledger in store.leases().ledgers() {
+    for ledger in leases.ledgers() {
         let mut ledger = ledger.lock();
         held = held.plus(Some(ledger.lease_totals()).filter(|totals| totals.until > now).unwrap_or_default());
         unindexed = unindexed.plus(ledger.unindexed_totals(now));

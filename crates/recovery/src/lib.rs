@@ -8,6 +8,7 @@
 //! must see every script. `docs/contributing/internals/recovery.md` describes the protocol.
 
 mod assembly;
+mod checks;
 mod cold_start;
 mod connections;
 mod context;
@@ -21,7 +22,6 @@ mod index_writes;
 mod lease_counts;
 mod logic;
 mod lookup;
-mod maintenance;
 mod master_monitor;
 mod masters;
 mod messages;
@@ -39,6 +39,7 @@ mod successor;
 mod takeover_requests;
 
 pub use assembly::assemble;
+pub use checks::{LIMIT_SETTING, LeaseChecks, maintain_ledgers};
 pub use context::RecoveryContext;
 pub use departed_nodes::take_over_leases;
 pub use former_rosters::delete_former_rosters;
@@ -47,7 +48,6 @@ pub use index_writer::IndexWriter;
 pub use lease_counts::write_lease_counts;
 pub use logic::Roster;
 pub use logic::register::register_fields;
-pub use maintenance::maintain_ledgers;
 pub use masters::follow_masters;
 pub use messages::RecoveryPeers;
 pub use register::copy_long_leases;

@@ -152,7 +152,7 @@ impl<'a> MasterMonitor<'a> {
 
     /// Whether a recovery has to happen even if no client asks for a lock.
     fn is_awaited(&self) -> bool {
-        let leases = self.recovery.node.store.leases();
+        let leases = &self.recovery.leases;
         !leases.is_empty() || leases.has_peers() || self.recovery.node.settings.is_strict()
     }
 
@@ -192,7 +192,7 @@ impl<'a> MasterMonitor<'a> {
     async fn verify_and_open(&mut self, master: &LockMaster) -> Result<(), StoreError> {
         let known = self.gate.epochs_at(self.address);
         let connect = async {
-            let mut connection = MasterConnection::open(master, self.recovery.node.store.leases().clone()).await?;
+            let mut connection = MasterConnection::open(master, self.recovery.leases.clone()).await?;
             Ok::<_, StoreError>((connection.identify().await?, connection))
         };
         let ((identity, replication_info), connection) = match connect.await {
@@ -278,15 +278,15 @@ impl<'a> MasterMonitor<'a> {
         let Recovered { min_trusted_fence, refusal } =
             EpochRound::new(context, master, epoch, prior_knowledge).recover(connections).await?;
         self.gate.open(epoch, min_trusted_fence);
-        if !self.recovery.node.store.leases().is_empty() {
-            self.recovery.node.store.leases().request_lease_count();
+        if !self.recovery.leases.is_empty() {
+            self.recovery.leases.request_lease_count();
         }
         Ok(refusal.map_or(RosterStatus::Listed, RosterStatus::Refused))
     }
 
     /// Returns whether `epoch` could be opened. This node then joins the roster as an open one does.
     async fn open_without_round(&self, master: &LockMaster, epoch: &Epoch) -> Result<bool, StoreError> {
-        let connection = MasterConnection::open(master, self.recovery.node.store.leases().clone()).await?;
+        let connection = MasterConnection::open(master, self.recovery.leases.clone()).await?;
         let round = EpochRound::new((self.recovery, self.router), master, epoch, self.prior_knowledge(master));
         let is_recovered = round.recover_without_round(&mut Connections::new(self.recovery, connection)).await?;
         is_recovered.then(|| self.gate.open(epoch, None));
@@ -327,7 +327,7 @@ impl<'a> MasterMonitor<'a> {
 
 /// Checks the master at `address` regularly, so that the gate learns of a new epoch in time for its round even if no link shows it.
 async fn check_master_regularly(recovery: &RecoveryContext, router: &Router, address: &Address) {
-    let leases = recovery.node.store.leases();
+    let leases = &recovery.leases;
     let has_peers = || leases.has_peers() || recovery.node.settings.is_strict();
     // A lone node without locks stays quiet. Nobody waits for it, and nobody can take a lock from it.
     let is_needed = || has_peers() || leases.usage().leases > 0;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockgate_config::url::Address;
-use lockgate_store::Store;
+use lockgate_store::RegistryControl;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 use lockgate_upstream::epoch::{EpochGate, SlotTable};
 use lockgate_upstream::router::Router;
@@ -23,8 +23,8 @@ const UNKNOWN_MASTER_TIMEOUT: Duration = Duration::from_secs(1);
 const MASTER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Resolves when this node has been asked for its first lock, and never if `failover.reclaim` is off.
-pub async fn wait_until_in_use(store: &Store) -> &Arc<EpochGate> {
-    let Some(gate) = store.leases().gate() else { return std::future::pending().await };
+pub async fn wait_until_in_use(leases: &RegistryControl) -> &Arc<EpochGate> {
+    let Some(gate) = leases.gate() else { return std::future::pending().await };
     let mut requests = gate.watch_requests();
     while !gate.is_active() {
         requests.changed().await;
@@ -37,13 +37,13 @@ pub async fn follow_masters(recovery: &Arc<RecoveryContext>, router: &Rc<Router>
     // In strict mode a node registers before its first lock call: a guard begins only at the first contact with a master, and a node that
     // starts needs an answer from idle nodes too.
     if recovery.node.settings.is_strict() {
-        recovery.node.store.leases().gate().inspect(|gate| gate.request_opening());
+        recovery.leases.gate().inspect(|gate| gate.request_opening());
     }
     tokio::join!(check_first_masters(recovery, router), run_monitors(recovery, router));
 }
 
 async fn run_monitors(recovery: &Arc<RecoveryContext>, router: &Rc<Router>) {
-    let gate = wait_until_in_use(&recovery.node.store).await;
+    let gate = wait_until_in_use(&recovery.leases).await;
     recovery.peers.announce_leases().await;
     let mut requests = gate.watch_requests();
     let mut tasks = JoinSet::new();

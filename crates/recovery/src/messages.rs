@@ -12,6 +12,7 @@ use lockgate_locks::wait_queues::WaitQueues;
 use lockgate_node::Node;
 use lockgate_node::peers::response::Takeover;
 use lockgate_node::peers::{Query, RPC_TIMEOUT, RpcOrigin, RpcRequest, RpcResponses, StoredLists, query, run_name};
+use lockgate_store::RegistryControl;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::cluster::state::ClusterState;
 use lockgate_upstream::router::Router;
@@ -36,14 +37,20 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// This node's side of those messages.
 pub struct RecoveryPeers {
     pub(super) node: Arc<Node>,
+    leases: RegistryControl,
     state: Arc<RecoveryState>,
     wait_queues: Arc<WaitQueues>,
     pub(super) takeover_requests: TakeoverRequests,
 }
 
 impl RecoveryPeers {
-    pub fn new(node: Arc<Node>, state: Arc<RecoveryState>, wait_queues: Arc<WaitQueues>) -> Self {
-        RecoveryPeers { node, state, wait_queues, takeover_requests: TakeoverRequests::default() }
+    pub fn new(
+        node: Arc<Node>,
+        leases: RegistryControl,
+        state: Arc<RecoveryState>,
+        wait_queues: Arc<WaitQueues>,
+    ) -> Self {
+        RecoveryPeers { node, leases, state, wait_queues, takeover_requests: TakeoverRequests::default() }
     }
 
     /// The name of this run of the node in rosters.
@@ -149,7 +156,7 @@ impl RecoveryPeers {
     /// Has this node read its locks again. Resolves when it has, or after `CHECK_ALL_TIMEOUT`.
     pub async fn check_own_locks(&self) {
         // A node that has not used locks has none to read, and runs no task that would answer.
-        if !self.node.store.leases().is_in_use() {
+        if !self.leases.is_in_use() {
             return;
         }
         let (checked, own) = tokio::sync::oneshot::channel();
@@ -170,12 +177,12 @@ impl RecoveryPeers {
 
     pub fn on_lease_keeper(&self, peer: &str) {
         self.node.membership.roster().mark_lease_keeper(peer);
-        self.node.store.leases().set_has_peers(true);
+        self.leases.set_has_peers(true);
     }
 
     /// Responds when this node has read its locks again.
     pub fn check_locks_for_peer(&self, origin: &RpcOrigin<'_>) {
-        if self.node.store.leases().is_empty() {
+        if self.leases.is_empty() {
             return origin.respond::<query::CheckAllLocks>(());
         }
         let (rpc, sender, request_id) = (self.node.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
@@ -201,7 +208,7 @@ impl RecoveryPeers {
 
     /// Responds after a poll, because the sender's map may show a move that this node has yet to see.
     pub fn report_suspect_slots(&self, origin: &RpcOrigin<'_>) {
-        let Some(cluster) = origin.router.cluster_state().filter(|_| self.node.store.leases().is_in_use()) else {
+        let Some(cluster) = origin.router.cluster_state().filter(|_| self.leases.is_in_use()) else {
             return origin.respond::<query::SuspectSlots>(None);
         };
         let (rpc, sender, request_id) = (self.node.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
@@ -212,7 +219,7 @@ impl RecoveryPeers {
     }
 
     pub fn on_takeover_request(&self, lists: Option<StoredLists>, peer: &str) -> Takeover {
-        let name = self.name_of(peer).filter(|_| self.node.store.leases().gate().is_some() && !self.is_stopping());
+        let name = self.name_of(peer).filter(|_| self.leases.gate().is_some() && !self.is_stopping());
         self.takeover_requests.answer(name, lists)
     }
 }

@@ -74,7 +74,7 @@ impl<'a> Restorer<'a> {
 
     /// Starts again, with the records above `cutoffs`.
     pub fn begin(&mut self, cutoffs: Cutoffs, trust: Trust) {
-        let own_digests = collect_digests(self.recovery.node.store.leases(), &cutoffs);
+        let own_digests = collect_digests(&self.recovery.leases, &cutoffs);
         *self = Restorer {
             cutoffs,
             trust,
@@ -104,7 +104,7 @@ impl<'a> Restorer<'a> {
             (self.is_for_slots && self.trust == Trust::DigestsOnly && has_lost_node).then_some(Trust::MovingSlot);
         self.trust = lower_trust.or(after_move).unwrap_or(self.trust);
         // These are this node's locks whose later state another node has, without knowing that they are locks.
-        for ledger in self.recovery.node.store.leases().ledgers().iter().filter(|_| self.digests.has_unclaimed()) {
+        for ledger in self.recovery.leases.ledgers().iter().filter(|_| self.digests.has_unclaimed()) {
             restore::collect_unclaimed_locks(&ledger.lock(), &self.digests, &mut self.unclaimed_locks);
         }
     }
@@ -122,11 +122,11 @@ impl<'a> Restorer<'a> {
 
     /// The ledgers that may have something to restore.
     fn ledgers(&self) -> &'a [Mutex<Ledger>] {
-        if self.cutoffs.is_empty() { &[] } else { self.recovery.node.store.leases().ledgers() }
+        if self.cutoffs.is_empty() { &[] } else { self.recovery.leases.ledgers() }
     }
 
     fn now(&self) -> MonotonicTime {
-        self.recovery.node.store.leases().now()
+        self.recovery.leases.now()
     }
 
     /// Compares one ledger with the digests, or runs one batch of steps. Returns whether `phase` is finished, and the slots that have
@@ -190,7 +190,7 @@ impl<'a> Restorer<'a> {
         RecoveryStep { key, lease, .. }: &RecoveryStep,
         outcome: &StepOutcome,
     ) -> Option<RecoveryStep> {
-        let leases = self.recovery.node.store.leases();
+        let leases = &self.recovery.leases;
         match outcome {
             StepOutcome::Applied if lease.is_none() => self.totals.removed += 1,
             StepOutcome::Applied | StepOutcome::Replaced => {
@@ -247,7 +247,7 @@ impl<'a> Restorer<'a> {
     }
 
     fn on_step_failed(&mut self, key: &LockKey, reason: &str) {
-        let lease = restore::unrestored_lease(&self.recovery.node.store.leases().ledger(key), key);
+        let lease = restore::unrestored_lease(&self.recovery.leases.ledger(key), key);
         lease.inspect(|lease| self.on_lease_lost(lease, reason));
     }
 

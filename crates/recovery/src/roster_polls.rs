@@ -49,8 +49,8 @@ pub async fn wait_for_polls(recovery: &RecoveryContext) {
 /// Polls the rosters while the upstream refuses the channels, until dropped.
 pub async fn poll_rosters(recovery: &RecoveryContext, router: &Rc<Router>) {
     let RecoveryContext { state, .. } = recovery;
-    let Node { store, settings, membership, .. } = &*recovery.node;
-    if store.leases().gate().is_none() {
+    let Node { settings, membership, .. } = &*recovery.node;
+    if recovery.leases.gate().is_none() {
         return std::future::pending().await;
     }
     let (interval_ms, local) = (poll_interval_ms(recovery), membership.local_node());
@@ -65,8 +65,8 @@ pub async fn poll_rosters(recovery: &RecoveryContext, router: &Rc<Router>) {
         if !lacks_channels(recovery) {
             continue;
         }
-        if poll.is_multiple_of(polls_per_heartbeat) && store.leases().usage().leases > 0 {
-            store.leases().request_lease_count();
+        if poll.is_multiple_of(polls_per_heartbeat) && recovery.leases.usage().leases > 0 {
+            recovery.leases.request_lease_count();
         }
         let masters = router.lock_masters();
         let reads = masters.iter().map(async |master| {
@@ -97,7 +97,7 @@ async fn poll_master(recovery: &RecoveryContext, router: &Rc<Router>, master: &L
         Some(slot) => &read_roster(&service, Some(slot)).await.ok()?,
         None => &roster,
     };
-    let leases = recovery.node.store.leases();
+    let leases = &recovery.leases;
     if let Some((epochs, gate)) =
         leases.gate().zip(recovery.grant_gate.as_deref()).filter(|_| has_active_grantor(register))
     {

@@ -54,7 +54,7 @@ struct Node<'a, K> {
 
 impl<K: RoundDriver> LocalNode for Node<'_, K> {
     fn now(&self) -> MonotonicTime {
-        self.recovery.node.store.leases().now()
+        self.recovery.leases.now()
     }
 
     fn fences(&self) -> FenceState {

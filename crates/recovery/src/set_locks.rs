@@ -8,7 +8,7 @@ use lockgate_locks::events::{EndCause, Ended, HoldChange};
 use lockgate_locks::holds::Holds;
 use lockgate_node::hold_id::HoldId;
 use lockgate_node::settings::{LockKeyRules, ReloadableRules};
-use lockgate_store::{LeaseRegistry, StoreError};
+use lockgate_store::{RegistryControl, StoreError};
 use lockgate_upstream::router::Router;
 
 use crate::context::RecoveryContext;
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub async fn adopt_set_locks(recovery: &RecoveryContext, router: &Rc<Router>) {
     let rules = &recovery.node.settings.lock_keys;
     let mut searched_after = None;
-    while recovery.node.store.leases().gate().is_some() {
+    while recovery.leases.gate().is_some() {
         let changes = Some((rules.version(), recovery.node.membership.roster().departure_count()));
         if changes != searched_after && !recovery.peers.is_stopping() {
             match search(recovery, rules, router).await {
@@ -54,7 +54,7 @@ async fn search(recovery: &RecoveryContext, rules: &ReloadableRules, router: &Rc
 }
 
 /// Forgets this node's hold on `key` if it has no expiry, and a read has shown that it is gone.
-pub(super) fn end_vanished_hold(leases: &LeaseRegistry, holds: &Holds, key: &LockKey, now: MonotonicTime) {
+pub(super) fn end_vanished_hold(leases: &RegistryControl, holds: &Holds, key: &LockKey, now: MonotonicTime) {
     let Some(hold) = holds.table().open_hold(key).filter(|hold| hold.is_unlimited() && leases.is_set_lock(key)) else {
         return;
     };

@@ -162,9 +162,7 @@ impl<'a> SlotRounds<'a> {
         let recovery = self.recovery;
         let mut connections = match kept {
             Some(connections) => connections,
-            None => {
-                Connections::new(recovery, MasterConnection::open(master, recovery.node.store.leases().clone()).await?)
-            }
+            None => Connections::new(recovery, MasterConnection::open(master, recovery.leases.clone()).await?),
         };
         verify(&mut connections.owner, &epoch.identity).await?;
         let grace_ms = recovery.node.settings.failover.grace_ms;
@@ -173,7 +171,7 @@ impl<'a> SlotRounds<'a> {
         connections.roster_host = None;
         match master.keys.node_id().filter(|id| Some(*id) != host.keys.node_id()) {
             Some(id) => {
-                let connection = MasterConnection::open(host, recovery.node.store.leases().clone()).await?;
+                let connection = MasterConnection::open(host, recovery.leases.clone()).await?;
                 connections.roster_host.insert(connection).use_slot_roster_of(roster_slot, id, lifetime_ms);
             }
             None => connections.owner.use_slot_roster(roster_slot, lifetime_ms),
@@ -209,7 +207,7 @@ impl<'a> SlotRounds<'a> {
         };
         if let Some((scope, _)) = self.entered.as_ref().filter(|(scope, _)| scope.restores_all) {
             let (roster, has_lost_hold) = (runner.participant.roster(), runner.restorer.totals.has_lost_hold);
-            let round = (Some(scope.slots.clone()), recovery.node.store.leases().now());
+            let round = (Some(scope.slots.clone()), recovery.leases.now());
             recovery.report_recovery((&master.keys, epoch), round, roster, has_lost_hold);
         }
         self.finish(&excluded, runner.restorer.totals);
@@ -239,7 +237,7 @@ impl<'a> SlotRounds<'a> {
         excluded: &mut ExcludedSlots,
     ) -> Result<(), StoreError> {
         let has_slot = |slot| scope.slots.contains(slot) && !excluded.contains(slot);
-        let highest = highest_lease_numbers(self.recovery.node.store.leases(), has_slot);
+        let highest = highest_lease_numbers(&self.recovery.leases, has_slot);
         let mut counters: Vec<CounterId> = highest.keys().copied().collect();
         counters.sort_unstable();
         for (counter, value) in counters.iter().zip(connections.read_counters(&counters).await?) {
@@ -284,7 +282,7 @@ impl RoundDriver for SlotRounds<'_> {
         let RecordSelection::Slots(scope) = selection else {
             unreachable!("a round for slots cannot select {selection:?}")
         };
-        let (slots, leases) = (&self.cluster.slots, self.recovery.node.store.leases());
+        let (slots, leases) = (&self.cluster.slots, &self.recovery.leases);
         let drained_at = Instant::now() + DRAIN_TIME;
         if scope.restores_all {
             slots.update(|table| table.mark_suspect(&scope.slots));

@@ -47,8 +47,8 @@ pub struct OrderlyStop<'a, F> {
 impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
     /// Call it when the node grants no more locks. Waits until `outage_deadline` for masters that are down or have not recovered.
     pub async fn run(self, outage_deadline: Instant) {
-        let Node { store, settings, membership, .. } = &*self.recovery.node;
-        let leases = store.leases();
+        let Node { settings, membership, .. } = &*self.recovery.node;
+        let leases = &self.recovery.leases;
         let Some(gate) = leases.gate().filter(|gate| gate.is_active()) else {
             return (self.announce_departure)(false).await;
         };
@@ -87,7 +87,7 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
     /// Resolves when the masters have this node's leases and its peers can be reached, or when there are no leases.
     async fn wait_out_outage(&self) {
         let mut has_logged = false;
-        while self.recovery.node.store.leases().usage().leases > 0
+        while self.recovery.leases.usage().leases > 0
             && !(self.have_masters_recovered().await && self.can_reach_peers())
         {
             if !std::mem::replace(&mut has_logged, true) {
@@ -102,12 +102,11 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
         let store = self.recovery.node.store.recovery_store();
         let service = self.recovery.roster_caller(self.router);
         let has_recovered = async |master: &LockMaster| {
-            let has_entries =
-                || !highest_numbers(self.recovery.node.store.leases(), |slot| master.keys.has_slot(slot)).is_empty();
+            let has_entries = || !highest_numbers(&self.recovery.leases, |slot| master.keys.has_slot(slot)).is_empty();
             let [roster, _] = companion::roster_keys(master.keys.first_slot());
             let recover = async || {
                 // The links may not have noticed yet that their master has just died.
-                MasterConnection::open(master, self.recovery.node.store.leases().clone()).await?;
+                MasterConnection::open(master, self.recovery.leases.clone()).await?;
                 store.wait_for_recovery(&service, &roster, Access::Grant).await
             };
             !has_entries() || recover().await.err().is_none_or(|error| error.is_permanent_refusal())
@@ -119,19 +118,19 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
     /// Returns whether every lease is indexed. Without leases, only a peer has a use for the ledger.
     async fn store_full_index(&self, has_leases: bool, deadline: Instant) -> bool {
         let RecoveryContext { lease_index, .. } = self.recovery;
-        let Node { store, membership, .. } = &*self.recovery.node;
+        let Node { membership, .. } = &*self.recovery.node;
         let has_successor = membership.roster().recovery_peers().any(|(_, peer)| peer.is_compatible);
         let detail = if has_successor { IndexDetail::Handover } else { IndexDetail::AllLeases };
         let are_stored = !has_leases
             || timeout_at(deadline, lease_index.store_all(detail))
                 .await
                 .is_ok_and(|status| status.state() == IndexState::Complete);
-        are_stored && store.leases().usage().unprotected[Unprotected::Memory] == 0
+        are_stored && self.recovery.leases.usage().unprotected[Unprotected::Memory] == 0
     }
 
     async fn ask_peers_until(&self, deadline: Instant) -> Takeover {
         let outcome = timeout_at(deadline, self.ask_peers()).await;
-        let leases = self.recovery.node.store.leases().usage().leases;
+        let leases = self.recovery.leases.usage().leases;
         if outcome.is_err() && leases > 0 {
             tracing::warn!(leases, "no peer has taken over this node's leases; a failover can lose those locks");
         }
@@ -182,21 +181,21 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
     }
 
     fn is_complete(&self, status: &IndexWriterStatus) -> bool {
-        status.state() == IndexState::Complete
-            && self.recovery.node.store.leases().usage().unprotected[Unprotected::Memory] == 0
+        status.state() == IndexState::Complete && self.recovery.leases.usage().unprotected[Unprotected::Memory] == 0
     }
 
     /// Deletes the indexes if a peer has stored their keys, and otherwise leaves them to the next node.
     async fn leave(&self, gate: &EpochGate, answer: Takeover, are_all_stored: bool) {
         let RecoveryContext { lease_index, .. } = self.recovery;
-        let Node { store, membership, clock, .. } = &*self.recovery.node;
+        let Node { membership, clock, .. } = &*self.recovery.node;
         let status = lease_index.finish();
         let count = count_leases(self.recovery);
         let is_handed_over = answer != Takeover::Refused && status.unstored_count == 0;
         (self.announce_departure)(is_handed_over).await;
         let remaining = if answer == Takeover::Refused { count.leases } else { count.unindexed };
         membership.set_remaining_leases(if is_handed_over { 0 } else { remaining.count });
-        let is_needed = count.leases.is_held_at(clock.now_unix_ms()) || store.leases().lease_totals().has_unlimited;
+        let is_needed =
+            count.leases.is_held_at(clock.now_unix_ms()) || self.recovery.leases.lease_totals().has_unlimited;
         let keeps_indexes = is_needed && !(is_handed_over && answer == Takeover::Stored);
         let is_complete = are_all_stored && self.is_complete(&status);
         let final_leases = is_complete.then_some(HeldLeases { count: status.key_count(), ..count.leases });
@@ -248,7 +247,7 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
     }
 
     async fn leave_roster(&self, master: &LockMaster) -> Result<(), StoreError> {
-        let leases = self.recovery.node.store.leases();
+        let leases = &self.recovery.leases;
         let mut connection = MasterConnection::open(master, leases.clone()).await?;
         let (_, roster, _) = connection.update_roster(&[], DigestsChange::None).await?;
         let name = self.recovery.peers.own_name();

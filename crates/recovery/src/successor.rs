@@ -129,7 +129,7 @@ impl<'a> Successor<'a> {
         // A master that still has an index has every write from before it, so the reads have missed none.
         let versions = versions_of(indexes);
         self.read_manifests(node, &versions).await?;
-        store.leases().request_lease_count();
+        self.recovery.leases.request_lease_count();
         let mut loaded = self.loaded.borrow_mut();
         loaded.retain(|known| known.node != node);
         loaded.truncate(LOADED_NODES_MAX);
@@ -139,7 +139,7 @@ impl<'a> Successor<'a> {
 
     /// Whether the ledgers have kept all that they were given.
     pub fn has_kept_all(&self) -> bool {
-        self.recovery.node.store.leases().usage().unprotected[Unprotected::Memory] == 0
+        self.recovery.leases.usage().unprotected[Unprotected::Memory] == 0
     }
 
     /// Returns whether this node's own indexes have all its leases, so that the indexes which it has loaded are no longer needed.

@@ -3,13 +3,11 @@
 
 mod change_hints;
 pub mod companion;
-mod copy_progress;
 pub mod detected;
 mod error;
 mod fences;
 pub mod forwarded;
 pub mod freezes;
-mod grant_gate;
 mod group;
 pub mod import;
 mod lease;
@@ -18,6 +16,7 @@ mod ledger_time;
 mod lock_store;
 pub mod nodes;
 pub mod permissions;
+mod permits;
 pub mod plain;
 pub mod probe;
 pub mod quorum;
@@ -35,13 +34,12 @@ mod upstream_clock;
 
 pub use change_hints::ChangeHints;
 pub use companion::KeyLayout;
-pub use copy_progress::CopyProgress;
 pub use error::{ErrorKind, READONLY_ERROR, Result, StoreError, UpstreamErrorReply, unexpected_reply};
 pub use fences::FenceAllocator;
-pub use grant_gate::{GrantGate, NO_PERMIT_REASON, PERMIT_TIMEOUT};
 pub use group::{HoldSelection, LockHolds};
-pub use lease_registry::LeaseRegistry;
+pub use lease_registry::{LeaseRegistry, RegistryControl};
 pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};
+pub use permits::{CopyProgress, GrantGate, NoPermit, PERMIT_TIMEOUT, PermitRequest};
 pub use roster_database::RosterDatabase;
 pub use scan::{KeyAccess, KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, scan_count};
 #[cfg(feature = "testing")]

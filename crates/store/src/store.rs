@@ -92,8 +92,8 @@ impl Store {
     }
 
     /// Makes the store keep the leases that it acknowledges in `leases`.
-    pub fn with_lease_registry(mut self, leases: LeaseRegistry) -> Self {
-        self.unshared_runner().leases = Arc::new(leases);
+    pub fn with_lease_registry(mut self, leases: Arc<LeaseRegistry>) -> Self {
+        self.unshared_runner().leases = leases;
         self
     }
 
@@ -102,7 +102,7 @@ impl Store {
     }
 
     #[inline]
-    pub fn leases(&self) -> &Arc<LeaseRegistry> {
+    pub fn leases(&self) -> &LeaseRegistry {
         &self.script_runner.leases
     }
 

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use lockgate_inspect::health::run_health_alerts;
 use lockgate_libraries::detection::{detect_by_waiters, protect_unknown_holders};
 use lockgate_node::peers::PeerRpcHandler;
+use lockgate_recovery::LeaseChecks;
 use lockgate_telemetry::panic_guard::{BoxedTask, restart_on_panic};
 use lockgate_upstream::router::Router;
 use tokio::task::JoinSet;
 
 use super::LockService;
 use crate::watch::{
-    CapabilityProbes, EventPublisher, KeyPolling, KeyTracking, LeaseChecks, NodeMessenger, ServerProbes,
-    WatchLinkDriver, WatchLinkUsers, watch_quorum_masters, watch_upstream,
+    CapabilityProbes, EventPublisher, KeyPolling, KeyTracking, NodeMessenger, ServerProbes, WatchLinkDriver,
+    WatchLinkUsers, watch_quorum_masters, watch_upstream,
 };
 
 #[derive(Clone, Copy)]
@@ -85,7 +86,7 @@ impl LockService {
             let mut driver = self.watch_link_driver();
             restart_on_panic("upstream watch", async || watch_upstream(&mut driver, &router).await).await;
             drop(tasks);
-            self.node.store.leases().gate().inspect(|gate| gate.stop());
+            self.epoch_gate().inspect(|gate| gate.stop());
             self.locks.cleanup.fail_pending_commands();
             self.locks.leadership.resign_leadership(&router).await;
         })
@@ -125,8 +126,7 @@ impl LockService {
                 Task::Pollers => self.libraries.fair.sweep().await,
                 Task::Recovery => lockgate_recovery::follow_masters(&self.recovery, router).await,
                 Task::LeaseChecks => {
-                    let LockService { node, locks, recovery, .. } = self;
-                    lockgate_recovery::maintain_ledgers(node, &recovery.state, &locks.tables.holds, router).await
+                    lockgate_recovery::maintain_ledgers(&self.recovery, &self.locks.tables.holds, router).await
                 }
                 Task::Housekeeping => self.locks.leadership.run_election_and_cleanup(router).await,
                 Task::Deadlocks => self.locks.search_for_deadlocks(router).await,
@@ -156,18 +156,13 @@ impl LockService {
     fn watch_link_driver(self: &Arc<Self>) -> WatchLinkDriver {
         let service = self.clone();
         let rpc_handler: PeerRpcHandler = Box::new(move |request, origin| service.on_peer_request(request, origin));
-        let lease_checks = LeaseChecks::new(
-            self.node.store.clone(),
-            self.recovery.state.clone(),
-            self.libraries.detection_table.clone(),
-        );
         let users = WatchLinkUsers {
             key_tracking: KeyTracking::new(
                 self.node.clone(),
                 self.locks.tables.wait_queues.clone(),
                 self.locks.queues.deadlocks.clone(),
                 self.locks.queues.queue_driver.clone(),
-                lease_checks,
+                LeaseChecks::new(self.recovery.clone()),
             ),
             key_polling: KeyPolling::new(self.node.clone()),
             node_messages: NodeMessenger::new(
@@ -177,14 +172,19 @@ impl LockService {
                 rpc_handler,
             ),
             event_publisher: EventPublisher::new(self.node.clone()),
-            probes: ServerProbes::new(self.node.clone(), self.inspection.upstream_health.clone()),
+            probes: ServerProbes::new(
+                self.node.clone(),
+                self.epoch_gate().cloned(),
+                self.inspection.upstream_health.clone(),
+            ),
             capability_probes: CapabilityProbes::new(self.node.clone()),
         };
         WatchLinkDriver {
             node: self.node.clone(),
             users,
             wait_queues: self.locks.tables.wait_queues.clone(),
-            recovery: self.recovery.state.clone(),
+            recovery: self.recovery.clone(),
+            detection_table: self.libraries.detection_table.clone(),
             upstream_health: self.inspection.upstream_health.clone(),
             queue_driver: self.locks.queues.queue_driver.clone(),
             fair: self.libraries.fair.clone(),

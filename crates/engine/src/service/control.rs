@@ -181,8 +181,7 @@ impl LockService {
     /// Acts as an operator who ends each restart guard as soon as it begins.
     #[cfg(feature = "testing")]
     pub fn end_guards_at_once(&self) {
-        let gate = self.node.store.leases().grant_gate();
-        gate.inspect(|gate| gate.ends_guards_at_once.store(true, std::sync::atomic::Ordering::Relaxed));
+        self.node.store.leases().end_guards_at_once();
     }
 
     /// Describes the resources still held for calls and connections. Must be empty once they have all ended.

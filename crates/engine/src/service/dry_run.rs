@@ -49,7 +49,7 @@ struct DrySource<'a> {
 impl DryRun {
     pub fn new(settings: LockSettings) -> DryRun {
         let service = LockService::new(settings);
-        let recorder = DryRecorder::new(service.node.store.leases().gate().map(|gate| {
+        let recorder = DryRecorder::new(service.epoch_gate().map(|gate| {
             gate.request_opening();
             gate.epoch(&Address::Tcp { host: String::new(), port: 0 }, MasterIdentity::default()).into()
         }));
@@ -118,7 +118,7 @@ impl DryRun {
         let leases = service.node.store.leases();
         self.recorder.record(leases, &key, &KeyContent::default(), Origin::Write);
         calls.into_iter().for_each(|call| self.run(call));
-        let is_restored = leases.ledger(&key).has_lease(&key);
+        let is_restored = leases.has_lease(&key);
         self.recorder.record(leases, &key, &KeyContent::default(), Origin::Write);
         is_restored
     }

@@ -24,7 +24,7 @@ const RELEASE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 impl LockService {
     /// The gate that this node's links must pass before they send lock scripts; `None` without recovery.
     pub fn epoch_gate(&self) -> Option<&Arc<EpochGate>> {
-        self.node.store.leases().gate()
+        self.recovery.epoch_gate()
     }
 
     /// Returns the epoch of the master of `key` when that has recovered, or `None` if it has no recoveries. Fails if the master cannot be

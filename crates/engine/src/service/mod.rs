@@ -22,6 +22,7 @@ use lockgate_node::Node;
 use lockgate_node::peers::PeerConfigSync;
 use lockgate_node::settings::LockSettings;
 use lockgate_recovery::{RecoveryContext, assemble};
+use lockgate_store::RegistryControl;
 
 use crate::batch::Batcher;
 
@@ -41,10 +42,11 @@ impl LockService {
         let settings = Arc::new(settings);
         let detection_table = Arc::new(DetectionTable::new(settings.clone()));
         let families = detection_table.clone();
-        let node = Arc::new(Node::new(settings, move |key| families.token_form_of(key)));
+        let leases = RegistryControl::new(settings.lease_registry(move |key| families.token_form_of(key)));
+        let node = Arc::new(Node::new(settings, leases.share()));
         let listeners = Arc::new(Listeners::new(&node, &detection_table));
         let locks = Arc::new(Locks::new(&node, EventStream::new(listeners.clone())));
-        let recovery = Arc::new(assemble(&node, &locks));
+        let recovery = Arc::new(assemble(&node, &locks, leases));
         let libraries = Arc::new(Libraries::new(&node, &locks, &recovery, detection_table));
         let inspection = Inspection::new(&node, &locks, &libraries, &recovery.state, listeners);
         let Locks { tables, calls, .. } = &*locks;

@@ -8,12 +8,13 @@ use futures_util::{Stream, StreamExt};
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::locks::KeyMask;
 use lockgate_inspect::health::UpstreamHealth;
+use lockgate_libraries::detection::DetectionTable;
 use lockgate_libraries::fair::FairKeys;
 use lockgate_locks::queue_driver::QueueDriver;
 use lockgate_locks::wait_queues::WaitQueues;
 use lockgate_node::Node;
 use lockgate_node::peers::NodeMessageAction;
-use lockgate_recovery::RecoveryState;
+use lockgate_recovery::RecoveryContext;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::connect::is_busy_error;
 use lockgate_upstream::link::LinkLost;
@@ -73,7 +74,8 @@ pub struct WatchLinkDriver {
     pub node: Arc<Node>,
     pub users: WatchLinkUsers,
     pub wait_queues: Arc<WaitQueues>,
-    pub recovery: Arc<RecoveryState>,
+    pub recovery: Arc<RecoveryContext>,
+    pub detection_table: Arc<DetectionTable>,
     pub upstream_health: Arc<UpstreamHealth>,
     pub queue_driver: Arc<QueueDriver>,
     pub fair: Arc<FairKeys>,
@@ -95,12 +97,14 @@ impl WatchLinkDriver {
         let mut connection = WatchConnection { link, links, router, retry_subscribe_at: None, is_upstream_busy: false };
         // The stream of wake-ups borrows its sources while the event loop changes `self`.
         let store = self.node.store.clone();
+        let recovery = self.recovery.clone();
         let rpc = self.node.rpc.clone();
         let membership = self.node.membership.clone();
         let events = self.node.events.clone();
         let queue_driver = self.queue_driver.clone();
         let wait_queues = self.wait_queues.clone();
-        let mut wakeups = wakeups(&store, &rpc, &membership, &events, &queue_driver.watched_keys, &wait_queues);
+        let mut wakeups =
+            wakeups(&store, &recovery, &rpc, &membership, &events, &queue_driver.watched_keys, &wait_queues);
         // The guard handles the loss of the link even after a panic, or when this worker's runtime shuts down.
         let guard = WatchLinkLossGuard(self);
         while !guard.0.node.membership.is_shutting_down() {
@@ -276,6 +280,7 @@ impl WatchLinkDriver {
             }
             WatchEvent::AllKeysChanged => {
                 self.queue_driver.watched_keys.on_all_keys_changed();
+                self.detection_table.on_flush();
                 self.users.key_tracking.lease_checks.on_all_keys_changed();
                 self.fair.on_flush();
                 // All keys are invalidated by a flush or by a full sync from another master, so check for a failover.
@@ -309,7 +314,7 @@ impl WatchLinkDriver {
         self.users.event_publisher.report_membership_changes();
         self.users.probes.adopt_peer_fences();
         self.users.node_messages.follow_peer_detections();
-        self.recovery.update_peer_flags();
+        self.recovery.state.update_peer_flags();
     }
 
     fn on_reply(&mut self, connection: &mut WatchConnection<'_>, kind: WatchReply, reply: Option<&Value<'_>>) {

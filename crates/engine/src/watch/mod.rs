@@ -4,21 +4,17 @@
 mod capabilities;
 mod driver;
 mod events;
-mod group_leases;
-mod lease_checks;
 mod link;
 mod node_messages;
 mod polling;
 mod probes;
 mod quorum_masters;
 mod tracking;
-mod tracking_limit;
 mod wakeups;
 
 pub use capabilities::CapabilityProbes;
 pub use driver::{WatchLinkDriver, WatchLinkUsers};
 pub use events::EventPublisher;
-pub use lease_checks::LeaseChecks;
 pub use node_messages::NodeMessenger;
 pub use polling::KeyPolling;
 pub use probes::ServerProbes;

@@ -15,7 +15,7 @@ use lockgate_store::{ErrorKind, companion};
 use lockgate_upstream::ReplicationInfo;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_command};
-use lockgate_upstream::epoch::MasterIdentity;
+use lockgate_upstream::epoch::{EpochGate, MasterIdentity};
 use lockgate_upstream::links::ServerLinks;
 
 use super::link::{NodeWatchLink, WatchReply, is_transient_error};
@@ -43,14 +43,22 @@ struct ProbedServer {
 /// Probes the watch link's server to detect failovers, to keep fences increasing across them, and to measure its health.
 pub struct ServerProbes {
     node: Arc<Node>,
+    /// `None` without recovery.
+    epoch_gate: Option<Arc<EpochGate>>,
     server: ProbedServer,
     has_logged_info_denial: bool,
     upstream_health: Arc<UpstreamHealth>,
 }
 
 impl ServerProbes {
-    pub fn new(node: Arc<Node>, upstream_health: Arc<UpstreamHealth>) -> Self {
-        ServerProbes { node, server: ProbedServer::default(), has_logged_info_denial: false, upstream_health }
+    pub fn new(node: Arc<Node>, epoch_gate: Option<Arc<EpochGate>>, upstream_health: Arc<UpstreamHealth>) -> Self {
+        ServerProbes {
+            node,
+            epoch_gate,
+            server: ProbedServer::default(),
+            has_logged_info_denial: false,
+            upstream_health,
+        }
     }
 
     pub fn on_connected(&mut self, link: &mut NodeWatchLink, run_id: Option<Rc<[u8]>>) {
@@ -122,7 +130,7 @@ impl ServerProbes {
                 links.on_replica_role_seen(self.server.run_id.clone());
             }
             self.node.compatibility.record(CompatibilityCheck::Role, incompatibility);
-            if let Some(gate) = self.node.store.leases().gate().filter(|_| links.cluster().is_none()) {
+            if let Some(gate) = self.epoch_gate.as_ref().filter(|_| links.cluster().is_none()) {
                 gate.observe(&links.endpoint().address, MasterIdentity::new(self.server.run_id.as_deref(), text));
             }
         }

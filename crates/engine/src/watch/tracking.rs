@@ -16,13 +16,13 @@ use lockgate_locks::value::to_observed_lock;
 use lockgate_locks::wait_queues::WaitQueues;
 use lockgate_node::Node;
 use lockgate_node::settings::MasterMode;
+use lockgate_recovery::{LIMIT_SETTING, LeaseChecks};
 use lockgate_resp::protocol::frame::Value;
 use lockgate_store::nodes::parse_waiter_call_id;
 use lockgate_store::{ErrorKind, HeldLock};
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::connect::ConnectError;
 
-use super::lease_checks::LeaseChecks;
 use super::link::{NodeWatchLink, WatchReply, is_transient_error};
 
 const KEY_READS_IN_FLIGHT_MAX: usize = 512;
@@ -173,9 +173,22 @@ impl KeyTracking {
     pub fn send_lease_checks(&mut self, link: &mut NodeWatchLink) {
         for checks in self.lease_checks.take_due() {
             self.select(link, checks[0].key.db);
-            LeaseChecks::send(link, checks);
-            self.lease_checks.send_limit_query(link);
+            Self::send_lease_reads(link, checks);
+            if self.lease_checks.take_due_limit_query() {
+                link.send(&[b"CONFIG", b"GET", LIMIT_SETTING.as_bytes()], WatchReply::TrackingLimit);
+                link.send(&[b"INFO", b"stats"], WatchReply::TrackedKeyCount);
+            }
         }
+    }
+
+    fn send_lease_reads(link: &mut NodeWatchLink, checks: Vec<DueCheck>) {
+        if let [DueCheck { key, .. }] = &checks[..] {
+            let key = key.clone();
+            return link.send(&[b"GET", key.lock_name()], WatchReply::LeaseCheck(checks));
+        }
+        let keys: Vec<LockKey> = checks.iter().map(|check| check.key.clone()).collect();
+        let command: Vec<&[u8]> = [&b"MGET"[..]].into_iter().chain(keys.iter().map(LockKey::lock_name)).collect();
+        link.send(&command, WatchReply::LeaseCheck(checks));
     }
 
     pub fn on_lease_check_reply(&mut self, checks: Vec<DueCheck>, reply: Option<&Value<'_>>) {

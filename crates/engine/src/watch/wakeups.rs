@@ -4,6 +4,7 @@ use futures_util::stream::{Stream, select_all, unfold};
 use lockgate_locks::queue_driver::WatchedKeys;
 use lockgate_locks::wait_queues::WaitQueues;
 use lockgate_node::peers::{Membership, PeerRpc};
+use lockgate_recovery::RecoveryContext;
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
 use tokio::sync::Notify;
@@ -21,6 +22,7 @@ pub enum Wakeup {
 /// The stream never ends. A signal that it has not yielded when it is dropped stays pending.
 pub fn wakeups<'a>(
     store: &'a Store,
+    recovery: &'a RecoveryContext,
     rpc: &'a PeerRpc,
     membership: &'a Membership,
     events: &'a EventHub,
@@ -29,7 +31,7 @@ pub fn wakeups<'a>(
 ) -> impl Stream<Item = Wakeup> + Unpin + 'a {
     let signals: [(&Notify, Wakeup); 9] = [
         (&keys.key_added, Wakeup::WorkPending),
-        (&store.leases().check_requested, Wakeup::WorkPending),
+        (recovery.check_requested(), Wakeup::WorkPending),
         (&rpc.message_queued, Wakeup::WorkPending),
         (&membership.wake_watch_link, Wakeup::WorkPending),
         (&membership.shutdown_started, Wakeup::WorkPending),

@@ -86,7 +86,7 @@ impl UpstreamHealth {
     }
 
     fn start_wait(&self) -> Option<String> {
-        let wait = self.node.store.leases().gate()?.start_waits.longest()?;
+        let wait = self.recovery.start_waits()?.longest()?;
         Some(format!(
             "this node has just started, and grants no lock for another {:.1} s, because {} may have lost the locks of earlier \
              nodes; failover.grace sets the time",
@@ -97,15 +97,15 @@ impl UpstreamHealth {
 
     /// Waits for a start wait that is about to end. Otherwise a probe would fail, and the node would stay unready until the next probe.
     async fn settle_start(&self) {
-        if let Some(gate) = self.node.store.leases().gate() {
-            gate.start_waits.settle(START_SETTLE_TIME).await;
+        if let Some(start_waits) = self.recovery.start_waits() {
+            start_waits.settle(START_SETTLE_TIME).await;
         }
     }
 
     /// Why this node grants no lock yet, if it has just started.
     pub async fn start_failure(&self) -> Option<String> {
         self.settle_start().await;
-        let is_checking = self.node.store.leases().gate().is_some_and(|gate| !gate.start_waits.is_known());
+        let is_checking = self.recovery.start_waits().is_some_and(|waits| !waits.is_known());
         self.start_wait()
             .or_else(|| is_checking.then(|| "this node has just started, and is checking its masters".to_owned()))
     }
@@ -137,7 +137,7 @@ impl UpstreamHealth {
     }
 
     pub(crate) fn unprotected_locks(&self, status: &RecoveryStatus) -> UnprotectedLocks {
-        let searches_leases = self.node.store.leases().gate().is_some();
+        let searches_leases = self.node.store.leases().is_recording();
         let unsearched_leases = if searches_leases { self.node.membership.roster().unsearched_leases() } else { 0 };
         let refusal = status.refusal.clone().or_else(|| self.permissions.recovery_lacks().filter(|_| searches_leases));
         let refused = if refusal.is_some() { status.protected_locks } else { status.denied_locks };

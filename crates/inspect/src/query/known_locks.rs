@@ -171,10 +171,7 @@ impl LockDirectory {
         if usage.unprotected[Unprotected::Memory] > 0 || usage.leases > LOCKS_WITH_FAMILIES_MAX {
             return None;
         }
-        let mut names: FastSet<Arc<[u8]>> = FastSet::default();
-        for ledger in leases.ledgers() {
-            names.extend(ledger.lock().lock_names(db).map(Arc::from));
-        }
+        let mut names = leases.lock_names(db);
         let others = [self.holds.table().held_keys(db), self.fair_table.keys_with_tokens(db), self.unlisted.found(db)];
         names.extend(others.into_iter().flatten().map(|key| key.name));
         (names.len() <= LOCKS_WITH_FAMILIES_MAX).then_some(names)

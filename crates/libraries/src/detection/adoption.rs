@@ -9,7 +9,6 @@ use futures_util::future::join_all;
 use lockgate_core::detect::{Family, StoredFamily};
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::KeyProbe;
-use lockgate_core::value::LockValue;
 use lockgate_locks::events::{EndCause, Ended, EventStream, GrantKind, Granted, HoldChange, WaitingClient};
 use lockgate_locks::holds::{Deletion, Deletions, Holds};
 use lockgate_node::Node;
@@ -64,28 +63,13 @@ impl Adoption {
 
     /// Gives up the holds in a family that has been forgotten, so that they are neither restored nor reported. Their keys stay as they are.
     pub(super) fn release_family(&self, family: &StoredFamily) {
-        let leases = self.node.store.leases();
-        for ledger in leases.ledgers() {
-            let keys = ledger.lock().lock_keys(|_| true);
-            let is_data = |key: &&LockKey| {
-                key.holder().is_none() && family.has_key(key) && !self.detection_table.scope_of(key).has_library_locks()
-            };
-            for key in keys.iter().filter(is_data) {
-                let mut ledger = ledger.lock();
-                let value = ledger.lease_value(key.cached_hash(), key.db, &key.name).unwrap_or_default().to_vec();
-                if LockValue::parse(&value).is_none() {
-                    let number = ledger.number_of(key);
-                    ledger.forget(key, number, leases.now());
-                    drop(ledger);
-                    self.holds.apply(
-                        key,
-                        HoldChange::Ended(Ended::of_value(EndCause::TokenGone, &value)),
-                        self.node.clock.now(),
-                    );
-                }
-            }
-        }
-        leases.request_lease_count();
+        let is_data = |key: &LockKey| {
+            key.holder().is_none() && family.has_key(key) && !self.detection_table.scope_of(key).has_library_locks()
+        };
+        self.node.store.leases().forget_library_locks(is_data, |key, value| {
+            let ended = Ended::of_value(EndCause::TokenGone, value);
+            self.holds.apply(key, HoldChange::Ended(ended), self.node.clock.now());
+        });
     }
 
     /// Gives up the holds on detected keys that the rules no longer match.

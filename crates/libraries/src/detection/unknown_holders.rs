@@ -52,10 +52,10 @@ pub async fn protect_unknown_holders(
         // Waiting costs no commands, so such a key is read once. Its later holders come from the queues.
         keys.extend(queued.iter().filter(|(_, count)| **count == 2).map(|(key, _)| key.clone()));
         keys.retain(|key| {
-            store.leases().gate().is_some()
+            store.leases().is_recording()
                 && table.scope_of(key).has_library_locks()
                 && fair.node.settings.lock_keys.read(|rules| rules.is_intercepted(&key.name))
-                && !store.leases().ledger(key).has_lock(key)
+                && !store.leases().has_lock(key)
         });
         for keys in keys.chunks(KEYS_PER_BATCH) {
             join_all(keys.iter().map(&protect)).await;

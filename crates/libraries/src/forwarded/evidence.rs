@@ -17,7 +17,9 @@ pub(super) fn choose_evidence(
     key_use: &KeyUse,
 ) -> Option<HoldEvidence> {
     let (targets, rules) = (context.targets, context.source.rules());
-    targets.node.store.leases().gate()?;
+    if !targets.node.store.leases().is_recording() {
+        return None;
+    }
     let taking = context.command.taking_of(name);
     let is_detected = matches!(scope, KeyScope::Detected(_));
     // Only the key's name or the form of its family's tokens tells a renewal from a write to data. Under a rule that declares all keys

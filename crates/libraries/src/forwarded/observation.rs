@@ -223,7 +223,7 @@ impl Observation {
     /// The indexes of the keys whose effect goes into the lease registry.
     fn leased_keys(&self) -> Vec<usize> {
         let leases = self.interests.targets.node.store.leases();
-        let has_leases = leases.gate().is_some() && (leases.is_in_use() || leases.has_peers());
+        let has_leases = leases.is_recording() && (leases.is_in_use() || leases.has_peers());
         let is_kept = |at: usize| has_leases || self.write.keys[at].hold_evidence.is_some();
         (0..self.write.keys.len()).filter(|at| is_kept(*at) && self.interests.keys[*at].is_recorded).collect()
     }

@@ -70,7 +70,7 @@ impl WriteObserver {
     #[inline]
     pub fn may_restore_locks(&self) -> bool {
         let leases = self.targets.node.store.leases();
-        (leases.is_in_use() || leases.may_peers_have_locks()) && leases.gate().is_some()
+        (leases.is_in_use() || leases.may_peers_have_locks()) && leases.is_recording()
     }
 
     /// Whether `name` can be a library's lock.

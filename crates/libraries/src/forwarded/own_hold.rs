@@ -33,7 +33,7 @@ impl OwnHold {
         let lock = leases.is_in_use().then(|| leases.read_lock(key_hash, context.db, name, read)).flatten();
         // With recovery, any hold on another key is in the ledger.
         let may_have_hold =
-            lock.is_some() || is_library_key || (leases.gate().is_none() && targets.holds.started_hold_count() > 0);
+            lock.is_some() || is_library_key || (!leases.is_recording() && targets.holds.started_hold_count() > 0);
         let hold =
             may_have_hold.then(|| targets.holds.table().held_id(key_hash, || targets.node.clock.now())).flatten();
         if lock.is_none() && hold.is_none() {

@@ -45,7 +45,7 @@ impl ReadPlanner<'_, '_> {
         let may_be_collection = may_have_hold && self.may_edit_collection_lock(name, &own, &key_use);
         let may_change_hold = may_be_collection || (may_have_hold && command.can_change_string());
         // Under a rule that names its keys, a write is also recorded so that a later `EXPIRE` is known to be one on data.
-        let is_recorded = targets.node.store.leases().gate().is_some()
+        let is_recorded = targets.node.store.leases().is_recording()
             && (may_change_hold
                 || own.exists
                 || hold_evidence.is_some()

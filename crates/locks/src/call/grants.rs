@@ -227,9 +227,9 @@ impl GrantRecorder {
     ) -> ObservedGrant {
         let store = &self.node.store;
         let leases = store.leases();
-        let is_recorded = || leases.ledger(key).knows_fence(key, grant.fence);
+        let is_recorded = || leases.knows_fence(key, grant.fence);
         // Shared and counted holds are not in the key's value, so a script has reported them.
-        let needs_record = leases.gate().is_some() && value_spec.mode().is_exclusive() && !is_recorded();
+        let needs_record = leases.is_recording() && value_spec.mode().is_exclusive() && !is_recorded();
         if !needs_record && Store::has_single_master(service) {
             return ObservedGrant::Protected;
         }

@@ -315,7 +315,7 @@ async fn verify_lost_transfer(
     }
     let fields = LockValue::parse(&held.value).filter(|fields| fields.call_id_on_node(store.node()) == Some(call))?;
     // The lost reply has left no record, and without one a recovery would give the lock back to its former holder.
-    if store.leases().gate().is_some() {
+    if store.leases().is_recording() {
         store.recovery_store().adopt(caller, &key.for_value(&held.value), &[&held.value]).await.ok()??;
     }
     let grant = Grant { fence: fields.fence, value: held.value.clone() };

@@ -2,7 +2,6 @@
 //! node with peers must know that its master is [still the master](lockgate_upstream::confirmation). A `LOCK.*`
 //! lease also needs a permit.
 
-mod permit;
 mod replicas;
 
 pub use replicas::{GuardedWrite, WrittenLease};
@@ -12,13 +11,12 @@ use std::sync::Arc;
 use lockgate_core::domain::{LockKey, MonotonicTime, ReplicaRequirement};
 use lockgate_core::value::LockValue;
 use lockgate_node::Node;
-use lockgate_node::error::{LockError, NoPermit, Unconfirmed};
+use lockgate_node::error::{LockError, Unconfirmed};
 use lockgate_node::peers::Membership;
 use lockgate_resp::protocol::unavailable::CommandOutcome;
+use lockgate_store::{NoPermit, PermitRequest};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::confirmation::{MasterConfirmation, MasterUnconfirmed, Peers};
-
-use permit::PermitRequest;
 
 /// The shortest interval between a waiter's attempts to have a grant confirmed.
 pub const UNCONFIRMED_RETRY_INTERVAL_MS: u64 = 200;
@@ -50,8 +48,7 @@ impl LeaseConfirmation {
 
     #[inline]
     fn permit_request<'a>(&'a self, key: &'a LockKey, lease_ms: u64) -> Option<PermitRequest<'a>> {
-        let leases = self.node.store.leases();
-        Some(PermitRequest { gate: leases.grant_gate()?, leases, key, lease_ms })
+        PermitRequest::new(self.node.store.leases(), key, lease_ms)
     }
 
     /// Waits until `lease`, which the master has written to `key` (a lock or a hold key), may be acknowledged.
@@ -94,11 +91,11 @@ impl LeaseConfirmation {
     }
 
     async fn wait_for_permit(&self, request: PermitRequest<'_>, lease: WrittenLease<'_>) -> Result<(), Unconfirmed> {
-        let left_count = || request.leases.gate().map(|epochs| epochs.left_count());
-        let left_before = left_count();
+        let leases = self.node.store.leases();
+        let left_before = leases.left_epoch_count();
         request.wait(matches!(lease, WrittenLease::Granted { .. })).await?;
         // The other nodes may have recovered the next master without this lease.
-        if left_count() != left_before {
+        if leases.left_epoch_count() != left_before {
             return Err(NoPermit::NoGrantor.into());
         }
         Ok(self.master_confirmation.confirm(request.key.lock_name()).await?)

@@ -302,8 +302,8 @@ impl LockSettings {
         self.master_mode == MasterMode::One
     }
 
-    /// See [`RecordRules`] for `token_form_of`.
-    pub(crate) fn lease_registry(
+    /// `token_form_of` returns the form of a key's tokens, if it is a detected lock.
+    pub fn lease_registry(
         &self,
         token_form_of: impl Fn(&LockKey) -> Option<TokenForm> + Send + Sync + 'static,
     ) -> LeaseRegistry {
@@ -314,10 +314,11 @@ impl LockSettings {
             token_form_of: Arc::new(token_form_of),
             slot_of: |name| Slot::for_key(name).index() as u16,
         };
-        match self.recovers() {
+        let registry = match self.recovers() {
             true => LeaseRegistry::new(self.failover.memory_bytes, self.unseen_lease_ms(), rules),
             false => LeaseRegistry::default(),
-        }
+        };
+        registry.with_url_db(self.url_db)
     }
 
     /// The lease that is assumed for a hold that another node has granted.

@@ -61,7 +61,7 @@ impl Copier<'_> {
             tokio::select! {
                 biased;
                 () = arrived => {}
-                () = self.recovery.node.store.leases().roster_db().became_common.notified() => {
+                () = self.recovery.leases.roster_db().became_common.notified() => {
                     self.recovery.node.membership.request_heartbeat();
                     self.recovery.state.rounds_announced.send_replace(());
                 }
@@ -95,7 +95,7 @@ impl Copier<'_> {
     fn publish(&self) {
         let recipients = self.recipients.borrow();
         let has_complete_peer = recipients.values().any(|recipient| recipient.has_all);
-        self.recovery.node.store.leases().copies().set_peers(!recipients.is_empty(), has_complete_peer);
+        self.recovery.leases.copies().set_peers(!recipients.is_empty(), has_complete_peer);
     }
 
     fn change(&self, id: &str, arrival: u64, change: impl FnOnce(&mut Recipient)) {
@@ -134,7 +134,7 @@ impl Copier<'_> {
 
     /// The oldest node also passes on its copies, whose nodes may be gone.
     fn long_leases_for(&self, recipient: &str) -> Vec<LeaseCopy> {
-        let (leases, roster) = (self.recovery.node.store.leases(), self.recovery.node.membership.roster());
+        let (leases, roster) = (&self.recovery.leases, self.recovery.node.membership.roster());
         let is_oldest = roster.recovery_peers().all(|(id, _)| **id == *recipient || roster.started_after_this_node(id));
         drop(roster);
         let mut copies = Vec::new();
@@ -146,7 +146,7 @@ impl Copier<'_> {
     }
 
     async fn send_batches(&self) {
-        let leases = self.recovery.node.store.leases();
+        let leases = &self.recovery.leases;
         loop {
             let _ = tokio::time::timeout(INTERVAL, leases.copies().batch_requested.notified()).await;
             let (number, mut copies) = (leases.copies().begin_batch(), Vec::new());

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use lockgate_node::Node;
 use lockgate_node::peers::run_name;
-use lockgate_store::{GrantGate, KeyLayout};
+use lockgate_store::{GrantGate, KeyLayout, RegistryControl};
 
 use crate::logic::register::GrantorState;
 
 pub type RegisterGate = GrantGate<GrantorState>;
 
 /// Makes the node's `LOCK.*` leases need a permit. `None` if the node keeps no register.
-pub fn require_permits(node: &Node) -> Option<Arc<RegisterGate>> {
+pub fn require_permits(node: &Node, leases: &RegistryControl) -> Option<Arc<RegisterGate>> {
     let settings = &node.settings;
     if !settings.has_register() {
         return None;
@@ -20,5 +20,5 @@ pub fn require_permits(node: &Node) -> Option<Arc<RegisterGate>> {
     let is_cluster = settings.key_layout == KeyLayout::BySlot;
     let state =
         GrantorState::new(run_name(&me.id, me.run_id), settings.failover.grace_ms, settings.is_strict(), is_cluster);
-    Some(node.store.leases().require_permits(state, is_cluster))
+    Some(leases.require_permits(state, is_cluster))
 }

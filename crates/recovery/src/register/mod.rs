@@ -51,7 +51,7 @@ impl RecoveryContext {
         has_lost_hold: bool,
     ) {
         let Some(gate) = self.grant_gate.as_deref() else { return };
-        let lacks_memory = self.node.store.leases().usage().unprotected[Unprotected::Memory] > 0;
+        let lacks_memory = self.leases.usage().unprotected[Unprotected::Memory] > 0;
         let excluded = roster.excluded_slots();
         let opens_moved_slots = slots.iter().flat_map(SlotSet::iter).any(|slot| !excluded.contains(slot));
         let recovery = CompletedRecovery {
@@ -72,7 +72,7 @@ impl RecoveryContext {
     /// Makes this node's bound cover the leases that it has taken over, so that their former node need not be missed any more. Returns
     /// whether the other nodes have seen that.
     pub(super) async fn answer_for_inherited_leases(&self, router: &Router) -> bool {
-        let leases = self.node.store.leases();
+        let leases = &self.leases;
         let Some(gate) = &self.grant_gate else { return true };
         let longest = leases.ledgers().iter().map(|ledger| ledger.lock().longest_leases_ms(leases.now()));
         let longest = longest.fold([0; 2], |all, one| [all[0].max(one[0]), all[1].max(one[1])]);
@@ -133,7 +133,7 @@ impl RecoveryContext {
 
 impl GrantorNode for RecoveryContext {
     fn now(&self) -> MonotonicTime {
-        self.node.store.leases().now()
+        self.leases.now()
     }
 
     fn lease_max_ms(&self) -> u64 {
@@ -141,7 +141,7 @@ impl GrantorNode for RecoveryContext {
     }
 
     fn has_leases(&self) -> bool {
-        self.longest_lease_left_ms() > 0 || self.node.store.leases().usage().unprotected[Unprotected::Memory] > 0
+        self.longest_lease_left_ms() > 0 || self.leases.usage().unprotected[Unprotected::Memory] > 0
     }
 
     fn is_peer(&self, node: &str) -> bool {
@@ -153,7 +153,7 @@ impl GrantorNode for RecoveryContext {
     }
 
     fn longest_lease_left_ms(&self) -> u64 {
-        self.node.store.leases().lease_totals().until.micros_since(self.now()).div_ceil(1000)
+        self.leases.lease_totals().until.micros_since(self.now()).div_ceil(1000)
     }
 
     fn host(&self) -> &str {

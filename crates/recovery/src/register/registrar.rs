@@ -177,7 +177,7 @@ impl Registrar<'_> {
     }
 
     async fn connect(&mut self, master: &LockMaster) -> Result<MasterConnection, StoreError> {
-        let mut connection = MasterConnection::open(master, self.recovery.node.store.leases().clone()).await?;
+        let mut connection = MasterConnection::open(master, self.recovery.leases.clone()).await?;
         verify(&mut connection, &self.epoch.identity).await?;
         connection.use_register(master.keys.steady_slot());
         let age = connection.time_as_master(&self.epoch.identity).await?.unwrap_or_default();

@@ -45,7 +45,7 @@ pub(super) async fn ask_peers_to_read(
             continue;
         }
         let readers: Vec<String> = responses.received.iter().filter_map(|(id, _)| recovery.peers.name_of(id)).collect();
-        if recovery.node.store.leases().has_peers() {
+        if recovery.leases.has_peers() {
             wait_for_polls(recovery).await;
         }
         if gate.update(|state| state.on_seen(id, unseen, &readers, recovery)) {
@@ -59,7 +59,7 @@ pub(super) async fn ask_peers_to_read(
 impl RecoveryContext {
     /// With a `slot`, the sender is about to grant, so this node takes part in recoveries from now on, although it may have no lock.
     pub fn on_register_changed(&self, wants_response: bool, slot: Option<u16>, origin: &RpcOrigin<'_>) {
-        let leases = self.node.store.leases();
+        let leases = &self.leases;
         let (gate, name) = (self.grant_gate.as_deref(), self.peers.name_of(origin.sender_id));
         if slot.is_some() && !self.peers.recovers_with(origin.sender_id) {
             return;

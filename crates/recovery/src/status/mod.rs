@@ -13,7 +13,9 @@ use lockgate_core::domain::{FastSet, LockKey, MonotonicTime};
 use lockgate_core::recovery::{DueCheck, PEER_RETENTION_MS, UnprotectedCounts};
 use lockgate_health::GuardProblems;
 use lockgate_node::Node;
+use lockgate_store::RegistryControl;
 use lockgate_upstream::cluster::slot::Slot;
+use lockgate_upstream::epoch::StartWaits;
 use lockgate_upstream::ordered_watch as watch;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -87,6 +89,7 @@ pub type OnChecked = Box<dyn FnOnce() + Send>;
 
 pub struct RecoveryState {
     node: Arc<Node>,
+    leases: RegistryControl,
     grant_gate: Option<Arc<RegisterGate>>,
     counters: Mutex<RecoveryStatus>,
     pub guard: GuardReport,
@@ -123,9 +126,10 @@ pub struct RecoveryState {
 }
 
 impl RecoveryState {
-    pub(crate) fn new(node: Arc<Node>, grant_gate: Option<Arc<RegisterGate>>) -> Self {
+    pub(crate) fn new(node: Arc<Node>, leases: RegistryControl, grant_gate: Option<Arc<RegisterGate>>) -> Self {
         RecoveryState {
             node,
+            leases,
             grant_gate,
             counters: Mutex::default(),
             guard: GuardReport::default(),
@@ -152,20 +156,20 @@ impl RecoveryState {
 
     /// Tells the lease registry whether other nodes exist, and whether any of them keeps leases.
     pub fn update_peer_flags(&self) {
-        let expects_late_node = self.node.store.leases().now() < *self.late_node_deadline.lock();
+        let expects_late_node = self.leases.now() < *self.late_node_deadline.lock();
         let roster = self.node.membership.roster();
-        self.node.store.leases().set_knows_other_nodes(!roster.peers().is_empty());
-        self.node.store.leases().set_has_peers(roster.has_lease_keepers() || expects_late_node);
+        self.leases.set_knows_other_nodes(!roster.peers().is_empty());
+        self.leases.set_has_peers(roster.has_lease_keepers() || expects_late_node);
     }
 
     /// Keeps the records that a peer would need, although no later round waits for the node that was silent.
     pub fn expect_late_node(&self) {
-        *self.late_node_deadline.lock() = self.node.store.leases().now().plus_ms(PEER_RETENTION_MS);
+        *self.late_node_deadline.lock() = self.leases.now().plus_ms(PEER_RETENTION_MS);
         self.update_peer_flags();
     }
 
     pub fn status(&self) -> RecoveryStatus {
-        let leases = self.node.store.leases();
+        let leases = &self.leases;
         let Some(gate) = leases.gate() else { return RecoveryStatus::default() };
         let usage = leases.usage();
         let is_uncopied = self.grant_gate.is_some() && !leases.copies().has_complete_peer();
@@ -184,6 +188,11 @@ impl RecoveryState {
             denied_locks: self.denied_keys.lock().len() as u64,
             ..self.counters.lock().clone()
         }
+    }
+
+    /// The waits of a node that has just started; `None` without recovery.
+    pub fn start_waits(&self) -> Option<&StartWaits> {
+        self.leases.gate().map(|gate| &gate.start_waits)
     }
 
     /// `None` if this node keeps no register.
@@ -231,7 +240,7 @@ impl RecoveryState {
     }
 
     pub fn forget_ended_denials(&self) {
-        self.denied_keys.lock().retain(|key| self.node.store.leases().ledger(key).has_lease(key));
+        self.denied_keys.lock().retain(|key| self.leases.ledger(key).has_lease(key));
     }
 
     pub fn remember_trusted_fence(&self, min_fence: Option<u64>) {
@@ -276,7 +285,7 @@ impl RecoveryState {
 
     /// Passes on those of `checks` whose leases have survived their inspection.
     pub fn finish_screening(&self, checks: Vec<DueCheck>) {
-        let leases = self.node.store.leases();
+        let leases = &self.leases;
         let (held, ended): (Vec<_>, Vec<_>) =
             checks.into_iter().partition(|check| leases.ledger(&check.key).has_lock(&check.key));
         if !ended.is_empty() {
@@ -306,7 +315,7 @@ impl RecoveryState {
     /// yet below a peer's.
     fn raise_numbers(&self) {
         let fences = self.node.store.fences();
-        self.node.store.leases().numbers().raise_all(fences.upstream_now_us() + fences.failover_offset_us());
+        self.leases.numbers().raise_all(fences.upstream_now_us() + fences.failover_offset_us());
     }
 
     pub fn set_leases_of_lost_nodes(&self, leases: Vec<HeldLeases>) {

@@ -2,7 +2,7 @@
 //! runs on one process.
 
 use std::rc::Rc;
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use super::roster_reply::parse_roster;
@@ -12,7 +12,7 @@ use lockgate_core::domain::{Db, MonotonicTime};
 use lockgate_resp::protocol::args::args;
 use lockgate_store::reply::Reply;
 use lockgate_store::script::assemble_script;
-use lockgate_store::{LeaseRegistry, Result, StoreError, companion, unexpected_reply};
+use lockgate_store::{RegistryControl, Result, StoreError, companion, unexpected_reply};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::cluster::slot::Slot;
@@ -42,7 +42,7 @@ pub enum DigestsChange<'a> {
 pub struct MasterConnection {
     link: WatchLink<()>,
     links: Rc<ServerLinks>,
-    pub(super) leases: Arc<LeaseRegistry>,
+    pub(super) leases: RegistryControl,
     selected_db: Db,
     roster_keys: [Vec<u8>; 2],
     /// Set for the roster of rounds for slots, which is not needed between them.
@@ -56,7 +56,7 @@ pub struct MasterConnection {
 }
 
 impl MasterConnection {
-    pub async fn open(master: &LockMaster, leases: Arc<LeaseRegistry>) -> Result<MasterConnection> {
+    pub async fn open(master: &LockMaster, leases: RegistryControl) -> Result<MasterConnection> {
         let capabilities = &master.links.settings().capabilities;
         capabilities.wait_for_probes().await;
         let is_sharded = capabilities.lacks(Capability::CrossSlotScripts);
@@ -65,12 +65,12 @@ impl MasterConnection {
     }
 
     /// A connection for the keys that have moved to the master of `links`. It has no use for a roster.
-    pub async fn open_to_importer(links: Rc<ServerLinks>, leases: Arc<LeaseRegistry>) -> Result<MasterConnection> {
+    pub async fn open_to_importer(links: Rc<ServerLinks>, leases: RegistryControl) -> Result<MasterConnection> {
         let connection = MasterConnection::connect(links, Slot::from_number(0), leases).await?;
         Ok(MasterConnection { is_importer: true, ..connection })
     }
 
-    async fn connect(links: Rc<ServerLinks>, first_slot: Option<Slot>, leases: Arc<LeaseRegistry>) -> Result<Self> {
+    async fn connect(links: Rc<ServerLinks>, first_slot: Option<Slot>, leases: RegistryControl) -> Result<Self> {
         if !links.is_available() {
             return Err(CallError::Unavailable("the master is down".into()).into());
         }

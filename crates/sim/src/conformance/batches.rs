@@ -20,8 +20,8 @@ use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::decode;
 use lockgate_store::reply::Reply;
 use lockgate_store::{
-    AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, LeaseRegistry, ScriptContext, ScriptReply,
-    Store,
+    AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, LeaseRegistry, RegistryControl, ScriptContext,
+    ScriptReply, Store,
 };
 use lockgate_upstream::call::CallResult;
 use lockgate_upstream::call::caller::CustomLink;
@@ -80,14 +80,14 @@ impl DirectLink {
     }
 }
 
-fn record_lease(leases: &LeaseRegistry, key: &LockKey, value: &str) {
+fn record_lease(leases: &RegistryControl, key: &LockKey, value: &str) {
     let state = KeyState::Present { content: Ok(value.as_bytes()), left_ms: Some(HOUR_MS) };
     leases.ledger(key).record(key, Record { number: 1, position: 0, state, origin: Origin::Take }, leases.now());
     assert_eq!(leases.ledger(key).has_lease(key), !is_claim(value.as_bytes()), "{value:?}");
 }
 
 /// Fills the server with random data, and returns the fence that all new fences must exceed.
-fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store) -> u64 {
+fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store, leases: &RegistryControl) -> u64 {
     link.run("FLUSHALL");
     let (has_queues, free) = (rng.u8(..4) == 0, rng.u8(..10));
     for key in 0..KEY_COUNT {
@@ -100,7 +100,7 @@ fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store) -> u64 {
         };
         // The node's lease can be the key's value, another one, or missing.
         if let Some(leased) = [Some(value), Some(VALUES[rng.usize(..VALUES.len())]), None][rng.usize(..3)] {
-            record_lease(store.leases(), &LockKey::new(0, format!("k{key}").as_bytes()), leased);
+            record_lease(leases, &LockKey::new(0, format!("k{key}").as_bytes()), leased);
         }
         if has_queues && rng.u8(..4) == 0 {
             let (node, tier) = (["n", "z"][rng.usize(..2)], rng.u8(..4));
@@ -190,9 +190,9 @@ fn masked(reply: &Reply) -> String {
 /// Runs the calls of `seed` in batches of `per_script`, and returns the replies followed by the final contents of the keys.
 fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
     let rng = &mut Rng::with_seed(seed);
-    let leases = LeaseRegistry::new(1 << 20, HOUR_MS, RecordRules::default());
-    let store = Store::new("n".into(), WallClock::default(), HOUR_MS).with_lease_registry(leases);
-    let mut highest = randomize_state(rng, link, &store);
+    let leases = RegistryControl::new(LeaseRegistry::new(1 << 20, HOUR_MS, RecordRules::default()));
+    let store = Store::new("n".into(), WallClock::default(), HOUR_MS).with_lease_registry(leases.share());
+    let mut highest = randomize_state(rng, link, &store, &leases);
     let calls =
         (0..rng.u64(2..30)).map(|call| (format!("k{}", rng.usize(..KEY_COUNT)), random_attempt(rng, CallId(call))));
     let calls: Vec<_> = calls.map(|(key, attempt)| (LockKey::new(0, key.as_bytes()), attempt)).collect();

@@ -1,5 +1,9 @@
 //! The ledgers of all keys, shared by the workers. A record enters only from an epoch that this node has not left.
 
+mod control;
+
+pub use control::RegistryControl;
+
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -7,18 +11,16 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::copy_progress::CopyProgress;
 use crate::error::Result;
-use crate::grant_gate::GrantGate;
 use crate::ledger_time::ledger_time;
+use crate::permits::{CopyProgress, GrantGate};
 use crate::recovery::HighestNumbers;
 use crate::roster_database::RosterDatabase;
-use lockgate_core::domain::Db;
-use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::domain::{Db, FastSet, Fence, LockKey, MonotonicTime};
 use lockgate_core::recovery::{
-    KeyState, KnownLock, LeaseTotals, Ledger, LedgerUsage, Origin, PermitSource, Record, RecordRules, Release,
-    UNNUMBERED,
+    KeyState, KnownLock, Ledger, LedgerUsage, Origin, PermitSource, Record, RecordRules, Release, UNNUMBERED,
 };
+use lockgate_core::value::LockValue;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::epoch::{EpochGate, WriteEpoch};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
@@ -62,7 +64,8 @@ pub struct Receipt {
     pub(crate) replied_at: MonotonicTime,
 }
 
-/// The default registry keeps nothing.
+/// Lock calls record their effects here, and any feature can look a lock up. The ledgers themselves, the gates and the state that recovery
+/// maintains are reached only through the [`RegistryControl`]. The default registry keeps nothing.
 #[derive(Debug)]
 pub struct LeaseRegistry {
     gate: Option<Arc<EpochGate>>,
@@ -78,8 +81,7 @@ pub struct LeaseRegistry {
     has_peers: AtomicBool,
     knows_other_nodes: AtomicBool,
     is_check_due: AtomicBool,
-    /// Notified when checks may be due.
-    pub check_requested: Notify,
+    check_requested: Notify,
     is_count_due: AtomicBool,
     count_requested: Notify,
 }
@@ -134,21 +136,13 @@ impl LeaseRegistry {
         &self.roster_db
     }
 
-    /// Makes `LOCK.*` leases need a permit from `state`. Call it before the first lock call.
-    pub fn require_permits<S: PermitSource + 'static>(&self, state: S, is_cluster: bool) -> Arc<GrantGate<S>> {
-        let gate = Arc::new(GrantGate::new(state, is_cluster, self.started_at));
-        let shared: Arc<GrantGate> = gate.clone();
-        self.grant_gate.set(shared).expect("a node has one source of permits");
-        gate
-    }
-
     #[inline]
-    pub fn grant_gate(&self) -> Option<&GrantGate> {
+    pub(crate) fn grant_gate(&self) -> Option<&GrantGate> {
         self.grant_gate.get().map(Arc::as_ref)
     }
 
     #[inline]
-    pub fn copies(&self) -> &CopyProgress {
+    pub(crate) fn copies(&self) -> &CopyProgress {
         &self.copies
     }
 
@@ -156,6 +150,12 @@ impl LeaseRegistry {
     #[inline]
     pub fn guard_left_ms(&self, key: &LockKey) -> Option<u64> {
         self.grant_gate()?.guard_left_ms(key)
+    }
+
+    /// Acts as an operator who ends each restart guard as soon as it begins.
+    #[cfg(feature = "testing")]
+    pub fn end_guards_at_once(&self) {
+        self.grant_gate().inspect(|gate| gate.ends_guards_at_once.store(true, Ordering::Relaxed));
     }
 
     /// Whether a restart guard covers `key`, or may be about to.
@@ -166,19 +166,30 @@ impl LeaseRegistry {
             || self.guard_left_ms(key).is_some()
     }
 
-    pub fn is_set_lock(&self, key: &LockKey) -> bool {
+    pub(crate) fn is_set_lock(&self, key: &LockKey) -> bool {
         (self.rules.policy_of)(&key.name).is_set_lock
     }
 
     #[inline]
-    pub fn numbers(&self) -> &HighestNumbers {
+    pub(crate) fn numbers(&self) -> &HighestNumbers {
         &self.numbers
     }
 
     /// The gate that lock scripts must pass; `None` without recovery.
     #[inline]
-    pub fn gate(&self) -> Option<&Arc<EpochGate>> {
+    pub(crate) fn gate(&self) -> Option<&Arc<EpochGate>> {
         self.gate.as_ref()
+    }
+
+    /// Whether this node records its locks, so that a recovery can restore them.
+    #[inline]
+    pub fn is_recording(&self) -> bool {
+        self.gate.is_some()
+    }
+
+    /// How many epochs this node has left; `None` without recovery.
+    pub fn left_epoch_count(&self) -> Option<u64> {
+        self.gate.as_ref().map(|gate| gate.left_count())
     }
 
     /// Whether this node has been asked for a lock, and so takes part in recoveries.
@@ -198,22 +209,14 @@ impl LeaseRegistry {
         self.has_peers.load(Ordering::Relaxed)
     }
 
-    pub fn set_has_peers(&self, has_peers: bool) {
-        self.has_peers.store(has_peers, Ordering::Relaxed);
-    }
-
     /// Whether another node can have granted a lock. Without recovery, nodes do not say whether they have.
     #[inline]
     pub fn may_peers_have_locks(&self) -> bool {
         self.has_peers() || (self.gate.is_none() && self.knows_other_nodes.load(Ordering::Relaxed))
     }
 
-    pub fn set_knows_other_nodes(&self, knows_other_nodes: bool) {
-        self.knows_other_nodes.store(knows_other_nodes, Ordering::Relaxed);
-    }
-
     /// Asks the watch link to take the checks that are due.
-    pub fn request_checks(&self) {
+    pub(crate) fn request_checks(&self) {
         self.is_check_due.store(true, Ordering::SeqCst);
         self.check_requested.notify_one();
     }
@@ -225,22 +228,11 @@ impl LeaseRegistry {
         }
     }
 
-    pub fn take_check_request(&self) -> bool {
-        self.is_check_due.swap(false, Ordering::SeqCst)
-    }
-
     /// Asks for the number of leases to be stored on the masters.
     #[inline]
-    pub fn request_lease_count(&self) {
+    pub(crate) fn request_lease_count(&self) {
         if !self.is_count_due.load(Ordering::Relaxed) && !self.is_count_due.swap(true, Ordering::AcqRel) {
             self.count_requested.notify_one();
-        }
-    }
-
-    /// Resolves when that was requested since the last call resolved.
-    pub async fn wait_for_count_request(&self) {
-        while !self.is_count_due.swap(false, Ordering::AcqRel) {
-            self.count_requested.notified().await;
         }
     }
 
@@ -253,7 +245,7 @@ impl LeaseRegistry {
     /// Records the state in which a request has left `key`, and the holds that it has released, each with the longest lease that it can have
     /// had. Fails if the epoch has ended for the key. The request then counts as unanswered, because its effect is not restored.
     #[inline]
-    pub fn record<'a>(
+    pub(crate) fn record<'a>(
         &self,
         key: &LockKey,
         (state, origin): (KeyState<'_>, Origin),
@@ -292,13 +284,12 @@ impl LeaseRegistry {
     }
 
     #[inline]
-    pub fn ledger(&self, key: &LockKey) -> MutexGuard<'_, Ledger> {
-        self.ledgers[self.ledger_index(key)].lock()
+    pub(crate) fn ledger(&self, key: &LockKey) -> MutexGuard<'_, Ledger> {
+        self.ledgers[self.index_of_hash(key.cached_hash())].lock()
     }
 
-    #[inline]
-    pub fn ledger_index(&self, key: &LockKey) -> usize {
-        self.index_of_hash(key.cached_hash())
+    pub(crate) fn ledgers(&self) -> &[Mutex<Ledger>] {
+        &self.ledgers
     }
 
     #[inline]
@@ -319,8 +310,52 @@ impl LeaseRegistry {
         self.ledgers[self.index_of_hash(key_hash)].lock().find_lock(key_hash, db, name).map(read)
     }
 
-    pub fn ledgers(&self) -> &[Mutex<Ledger>] {
-        &self.ledgers
+    /// Whether `key` is a lock of this node, protected or not.
+    pub fn has_lock(&self, key: &LockKey) -> bool {
+        self.ledger(key).has_lock(key)
+    }
+
+    /// Whether `key` is a lock that this node can restore.
+    pub fn has_lease(&self, key: &LockKey) -> bool {
+        self.ledger(key).has_lease(key)
+    }
+
+    /// Whether the hold with `fence` or its end has been recorded.
+    #[inline]
+    pub fn knows_fence(&self, key: &LockKey, fence: Fence) -> bool {
+        self.ledger(key).knows_fence(key, fence)
+    }
+
+    /// The names of this node's locks in `db`. One that seems to have run out may have been extended elsewhere.
+    pub fn lock_names(&self, db: Db) -> FastSet<Arc<[u8]>> {
+        let mut names = FastSet::default();
+        for ledger in &self.ledgers {
+            names.extend(ledger.lock().lock_names(db).map(Arc::from));
+        }
+        names
+    }
+
+    /// Forgets the libraries' locks on the keys that `is_data` selects, and passes each with its value to `on_forgotten`. No ledger is
+    /// locked while either of the two runs.
+    pub fn forget_library_locks(
+        &self,
+        is_data: impl Fn(&LockKey) -> bool,
+        mut on_forgotten: impl FnMut(&LockKey, &[u8]),
+    ) {
+        for ledger in &self.ledgers {
+            let keys = ledger.lock().lock_keys(|_| true);
+            for key in keys.iter().filter(|key| is_data(key)) {
+                let mut ledger = ledger.lock();
+                let value = ledger.lease_value(key.cached_hash(), key.db, &key.name).unwrap_or_default().to_vec();
+                if LockValue::parse(&value).is_none() {
+                    let number = ledger.number_of(key);
+                    ledger.forget(key, number, self.now());
+                    drop(ledger);
+                    on_forgotten(key, &value);
+                }
+            }
+        }
+        self.request_lease_count();
     }
 
     pub fn usage(&self) -> LedgerUsage {
@@ -336,10 +371,6 @@ impl LeaseRegistry {
                 has_forgotten_ends: all.has_forgotten_ends || one.has_forgotten_ends,
             }
         })
-    }
-
-    pub fn lease_totals(&self) -> LeaseTotals {
-        self.ledgers.iter().map(|ledger| ledger.lock().lease_totals()).fold(LeaseTotals::default(), LeaseTotals::plus)
     }
 
     pub fn is_empty(&self) -> bool {

@@ -6,14 +6,12 @@ use std::sync::Arc;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::recovery::DueCheck;
-use lockgate_libraries::detection::DetectionTable;
-use lockgate_recovery::RecoveryState;
 use lockgate_resp::protocol::frame::Value;
-use lockgate_store::{ErrorKind, KeyLayout, Store};
+use lockgate_store::{ErrorKind, KeyLayout};
 
 use super::group_leases::GroupLeases;
-use super::link::{NodeWatchLink, WatchReply};
-use super::tracking_limit::{LIMIT_SETTING, TrackingLimit};
+use super::tracking_limit::TrackingLimit;
+use crate::context::RecoveryContext;
 
 const KEYS_PER_READ_MAX: usize = 256;
 const KEYS_IN_FLIGHT_MAX: usize = 1024;
@@ -28,13 +26,11 @@ pub struct LeaseChecks {
     may_use_mget: bool,
     groups: GroupLeases,
     pub limit: TrackingLimit,
-    store: Arc<Store>,
-    recovery: Arc<RecoveryState>,
-    detection_table: Arc<DetectionTable>,
+    recovery: Arc<RecoveryContext>,
 }
 
 impl LeaseChecks {
-    pub fn new(store: Arc<Store>, recovery: Arc<RecoveryState>, detection_table: Arc<DetectionTable>) -> Self {
+    pub fn new(recovery: Arc<RecoveryContext>) -> Self {
         LeaseChecks {
             keys_in_flight: 0,
             next_ledger: 0,
@@ -42,22 +38,20 @@ impl LeaseChecks {
             may_use_mget: true,
             groups: GroupLeases::default(),
             limit: TrackingLimit::default(),
-            store,
             recovery,
-            detection_table,
         }
     }
 
     pub fn has_leases(&self) -> bool {
-        self.recovery.has_inherited_leases() || !self.checked_databases.is_empty()
+        self.recovery.state.has_inherited_leases() || !self.checked_databases.is_empty()
     }
 
     /// Returns the due checks, in groups that one command can read.
     pub fn take_due(&mut self) -> Vec<Vec<DueCheck>> {
-        let leases = self.store.leases();
-        let recovery = &self.recovery;
+        let leases = &self.recovery.leases;
+        let state = &self.recovery.state;
         let mut due = Vec::new();
-        let room = KEYS_IN_FLIGHT_MAX.saturating_sub(self.keys_in_flight + recovery.inspection_count());
+        let room = KEYS_IN_FLIGHT_MAX.saturating_sub(self.keys_in_flight + state.inspection_count());
         if room < KEYS_PER_READ_MAX || !leases.take_check_request() {
             return Vec::new();
         }
@@ -74,11 +68,11 @@ impl LeaseChecks {
         if due.len() == room {
             leases.request_checks();
         }
-        let mut due = recovery.screen_checks(due, now);
+        let mut due = state.screen_checks(due, now);
         due.extend(self.groups.take_changed().map(|key| DueCheck { key, needs_lease: false }));
         self.keys_in_flight += due.len();
         due.sort_by_key(|check| check.key.db);
-        let may_group = self.may_use_mget && self.store.key_layout() == KeyLayout::PerDatabase;
+        let may_group = self.may_use_mget && self.recovery.node.store.key_layout() == KeyLayout::PerDatabase;
         let group_len_max = if may_group { KEYS_PER_READ_MAX } else { 1 };
         let mut groups = Vec::<Vec<DueCheck>>::new();
         for check in due {
@@ -95,28 +89,15 @@ impl LeaseChecks {
         groups
     }
 
-    /// Asks whether the upstream's tracking table is full, if the reads suggest it.
-    pub fn send_limit_query(&mut self, link: &mut NodeWatchLink) {
-        if self.limit.take_due_query(self.store.leases().now()) {
-            link.send(&[b"CONFIG", b"GET", LIMIT_SETTING.as_bytes()], WatchReply::TrackingLimit);
-            link.send(&[b"INFO", b"stats"], WatchReply::TrackedKeyCount);
-        }
-    }
-
-    pub fn send(link: &mut NodeWatchLink, checks: Vec<DueCheck>) {
-        if let [DueCheck { key, .. }] = &checks[..] {
-            let key = key.clone();
-            return link.send(&[b"GET", key.lock_name()], WatchReply::LeaseCheck(checks));
-        }
-        let keys: Vec<LockKey> = checks.iter().map(|check| check.key.clone()).collect();
-        let command: Vec<&[u8]> = [&b"MGET"[..]].into_iter().chain(keys.iter().map(LockKey::lock_name)).collect();
-        link.send(&command, WatchReply::LeaseCheck(checks));
+    /// Whether to ask now if the upstream's tracking table is full, because the reads suggest it.
+    pub fn take_due_limit_query(&mut self) -> bool {
+        self.limit.take_due_query(self.recovery.leases.now())
     }
 
     /// Without `is_tracked`, the upstream reports no changes, and the keys are polled instead.
     pub fn on_reply(&mut self, checks: Vec<DueCheck>, reply: Option<&Value<'_>>, is_tracked: bool) {
         self.keys_in_flight = self.keys_in_flight.saturating_sub(checks.len());
-        let leases = self.store.leases();
+        let leases = &self.recovery.leases;
         let error = reply.and_then(Value::as_error).map(ErrorKind::from_line);
         let values = match reply {
             Some(value) if checks.len() == 1 && error.is_none_or(|kind| kind == ErrorKind::WrongType) => {
@@ -126,7 +107,7 @@ impl LeaseChecks {
         };
         let is_denied = error.is_some_and(ErrorKind::is_permission_denied);
         self.may_use_mget &= checks.len() == 1 || !is_denied;
-        self.recovery.set_denied(&checks, is_denied && checks.len() == 1);
+        self.recovery.state.set_denied(&checks, is_denied && checks.len() == 1);
         let now = leases.now();
         let count = checks.len();
         let mut has_change = false;
@@ -138,7 +119,7 @@ impl LeaseChecks {
             }
             let value = value.map(|value| if let Value::Bulk(value) = value { Some(*value) } else { None });
             if value == Some(None) {
-                self.recovery.on_leased_key_absent(now);
+                self.recovery.state.on_leased_key_absent(now);
             }
             // A marker agrees with no lease, so each check of a shared or counted hold, or of a hash or sorted set, leads to an inspection.
             let disagrees = value.is_some_and(|value| !ledger.agrees_with(&key, value));
@@ -147,9 +128,9 @@ impl LeaseChecks {
             has_change |= disagrees && !is_collection && !value.flatten().is_some_and(is_group_marker);
             let outdated =
                 self.groups.on_read(&key, value.flatten(), |hold_key| leases.ledger(hold_key).has_lease(hold_key));
-            outdated.iter().for_each(|hold_key| self.store.leases().request_check(hold_key));
+            outdated.iter().for_each(|hold_key| self.recovery.leases.request_check(hold_key));
             if needs_lease || disagrees {
-                self.recovery.request_checks_of([key]);
+                self.recovery.state.request_checks_of([key]);
             }
         }
         if is_tracked {
@@ -161,21 +142,20 @@ impl LeaseChecks {
         for db in &self.checked_databases {
             let key = LockKey::new(*db, name);
             self.groups.on_key_changed(&key);
-            self.store.leases().request_check(&key);
+            self.recovery.leases.request_check(&key);
         }
     }
 
     /// A database was flushed or replaced.
     pub fn on_all_keys_changed(&mut self) {
-        let leases = self.store.leases();
+        let leases = &self.recovery.leases;
         self.limit = TrackingLimit::default();
-        self.detection_table.on_flush();
         leases.ledgers().iter().for_each(|ledger| ledger.lock().on_tracking_lost(true, leases.now()));
         leases.request_checks();
     }
 
     pub fn on_link_lost(&mut self) {
-        let leases = self.store.leases();
+        let leases = &self.recovery.leases;
         self.keys_in_flight = 0;
         self.limit = TrackingLimit::default();
         self.groups.clear();

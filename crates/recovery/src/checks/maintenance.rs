@@ -6,34 +6,31 @@ use std::time::Duration;
 use lockgate_core::domain::LockKey;
 use lockgate_core::recovery::SlotSet;
 use lockgate_locks::holds::Holds;
-use lockgate_node::Node;
-use lockgate_store::Store;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::SlotTable;
 use lockgate_upstream::router::Router;
 
+use crate::context::RecoveryContext;
 use crate::masters::wait_until_in_use;
 use crate::set_locks::end_vanished_hold;
-use crate::status::RecoveryState;
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 const KEYS_IN_FLIGHT_MAX: usize = 1024;
 
 /// Drops entries that have run out, starts the checks that are due, and inspects the keys that have changed, until dropped.
-pub async fn maintain_ledgers(node: &Node, state: &RecoveryState, holds: &Holds, router: &Rc<Router>) {
-    let store = &node.store;
-    wait_until_in_use(store).await;
-    let checker = Checker { node, state, holds, router };
+pub async fn maintain_ledgers(recovery: &RecoveryContext, holds: &Holds, router: &Rc<Router>) {
+    wait_until_in_use(&recovery.leases).await;
+    let checker = Checker { recovery, holds, router };
     tokio::join!(
-        sweep_periodically(store, state, router),
+        sweep_periodically(recovery, router),
         checker.check_changed_keys(),
         checker.check_all_on_request(),
         checker.check_moved_slots(),
     );
 }
 
-async fn sweep_periodically(store: &Store, state: &RecoveryState, router: &Router) {
-    let leases = store.leases();
+async fn sweep_periodically(recovery: &RecoveryContext, router: &Router) {
+    let RecoveryContext { leases, state, .. } = recovery;
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         state.update_peer_flags();
@@ -51,8 +48,7 @@ async fn sweep_periodically(store: &Store, state: &RecoveryState, router: &Route
 
 /// Reads this node's locks again, under new numbers.
 struct Checker<'a> {
-    node: &'a Node,
-    state: &'a RecoveryState,
+    recovery: &'a RecoveryContext,
     holds: &'a Holds,
     router: &'a Rc<Router>,
 }
@@ -60,20 +56,20 @@ struct Checker<'a> {
 impl Checker<'_> {
     /// Returns the slots of the keys that could not be read.
     async fn check(&self, mut keys: Vec<LockKey>) -> SlotSet {
+        let RecoveryContext { node, leases, .. } = self.recovery;
         keys.sort_by_key(|key| (key.db, key.holder().is_some()));
         let mut failed_slots = SlotSet::default();
         for keys in keys.chunks(KEYS_IN_FLIGHT_MAX) {
-            let failed = self.node.store.recovery_store().check(keys, |key| self.router.service_caller(key.db)).await;
+            let failed = node.store.recovery_store().check(keys, |key| self.router.service_caller(key.db)).await;
             failed_slots.extend(failed.iter().map(|key| Slot::for_key(key.lock_name()).number()));
-            keys.iter()
-                .for_each(|key| end_vanished_hold(self.node.store.leases(), self.holds, key, self.node.clock.now()));
+            keys.iter().for_each(|key| end_vanished_hold(leases, self.holds, key, node.clock.now()));
         }
         failed_slots
     }
 
     async fn check_slots(&self, has_slot: impl Fn(u16) -> bool) -> SlotSet {
         let mut failed_slots = SlotSet::default();
-        for ledger in self.node.store.leases().ledgers() {
+        for ledger in self.recovery.leases.ledgers() {
             let keys = ledger.lock().lock_keys(&has_slot);
             failed_slots.extend(self.check(keys).await.iter());
         }
@@ -82,21 +78,21 @@ impl Checker<'_> {
 
     async fn check_changed_keys(&self) {
         loop {
-            self.state.inspection_requested.notified().await;
-            let mut keys = self.state.take_inspections();
-            let screened = self.state.take_checks_to_screen();
+            self.recovery.state.inspection_requested.notified().await;
+            let mut keys = self.recovery.state.take_inspections();
+            let screened = self.recovery.state.take_checks_to_screen();
             keys.extend(screened.iter().map(|check| check.key.clone()));
             // The watch link may have been waiting for room.
-            self.node.store.leases().request_checks();
+            self.recovery.leases.request_checks();
             self.check(keys).await;
-            self.state.finish_screening(screened);
+            self.recovery.state.finish_screening(screened);
         }
     }
 
     async fn check_all_on_request(&self) {
         loop {
-            self.state.full_check_requested.notified().await;
-            let waiting = self.state.take_waiting_checks();
+            self.recovery.state.full_check_requested.notified().await;
+            let waiting = self.recovery.state.take_waiting_checks();
             self.check_slots(|_| true).await;
             waiting.into_iter().for_each(|on_checked| on_checked());
         }

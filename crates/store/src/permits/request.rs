@@ -3,17 +3,36 @@
 
 use lockgate_core::domain::LockKey;
 use lockgate_core::recovery::{Permit, SHORT_LEASE_MAX_MS};
-use lockgate_node::error::NoPermit;
-use lockgate_store::{GrantGate, LeaseRegistry, PERMIT_TIMEOUT};
 
-pub struct PermitRequest<'a> {
-    pub gate: &'a GrantGate,
-    pub leases: &'a LeaseRegistry,
-    pub key: &'a LockKey,
-    pub lease_ms: u64,
+use super::gate::{GrantGate, NO_PERMIT_REASON, PERMIT_TIMEOUT};
+use crate::lease_registry::LeaseRegistry;
+
+/// Why the register lets no lease be acknowledged.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub enum NoPermit {
+    #[error(
+        "the restart guard lasts another {} s, as the master may have lost locks that no running node knows",
+        .left_ms.div_ceil(1000)
+    )]
+    RestartGuard { left_ms: u64 },
+    #[error("{}", NO_PERMIT_REASON)]
+    NoGrantor,
 }
 
-impl PermitRequest<'_> {
+pub struct PermitRequest<'a> {
+    gate: &'a GrantGate,
+    leases: &'a LeaseRegistry,
+    pub key: &'a LockKey,
+    lease_ms: u64,
+}
+
+impl<'a> PermitRequest<'a> {
+    /// `None` if this node keeps no register, so that a lease needs no permit.
+    #[inline]
+    pub fn new(leases: &'a LeaseRegistry, key: &'a LockKey, lease_ms: u64) -> Option<Self> {
+        Some(PermitRequest { gate: leases.grant_gate()?, leases, key, lease_ms })
+    }
+
     /// Whether the lease may be acknowledged without a wait.
     #[inline]
     pub fn is_granted(&self) -> bool {

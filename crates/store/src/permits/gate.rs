@@ -15,7 +15,7 @@ use lockgate_upstream::ordered_watch as watch;
 
 /// How long a call waits for the registers. That leaves time for a peer that answers neither a copy nor a rise of the bound.
 pub const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
-pub const NO_PERMIT_REASON: &str = "this node could not register its leases with the master and the other nodes";
+pub(crate) const NO_PERMIT_REASON: &str = "this node could not register its leases with the master and the other nodes";
 
 /// Recovery keeps the gate with the type of its state `S`, and lock calls see only a [`PermitSource`].
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub struct GrantGate<S: ?Sized = dyn PermitSource> {
     may_have_guard: AtomicBool,
     /// For the simulations that check what a recovery does when an operator has ended the guard.
     #[cfg(feature = "testing")]
-    pub ends_guards_at_once: AtomicBool,
+    pub(crate) ends_guards_at_once: AtomicBool,
     pub changed: Notify,
     /// Changes when the registers should be updated at once.
     pub update_requests: watch::Sender<()>,
