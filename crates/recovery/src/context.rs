@@ -17,9 +17,10 @@ use lockgate_upstream::router::Router;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::checks::CheckRequests;
 use crate::former_homes::FormerHomes;
 use crate::index_requests::IndexRequests;
-use crate::logic::Roster;
+use crate::logic::{EpochHistory, ListedNodes, Roster, TakenOverNodes};
 use crate::messages::RecoveryPeers;
 use crate::register::gate::RegisterGate;
 use crate::register::registrars::Registrars;
@@ -40,6 +41,11 @@ pub struct RecoveryContext {
     pub(super) leases: RegistryControl,
     /// `None` if this node keeps no register.
     pub(super) grant_gate: Option<Arc<RegisterGate>>,
+    pub(super) checks: Arc<CheckRequests>,
+    pub(super) epoch_history: Mutex<EpochHistory>,
+    /// Kept up to date only while this node cannot use the channels.
+    pub(super) listed_nodes: Mutex<ListedNodes>,
+    pub(super) taken_over_nodes: Mutex<TakenOverNodes>,
     pub(super) former_homes: Mutex<FormerHomes>,
 }
 
@@ -69,11 +75,17 @@ impl RecoveryContext {
         peers.is_gone(node, GONE_AFTER_MS + self.node.settings.failover.grace_ms, self.node.clock.now())
     }
 
+    /// Whether `node` has stopped in an orderly way, and this node or a peer has all its leases.
+    pub(super) fn has_successor(&self, node: &str) -> bool {
+        let has_taken_over = self.taken_over_nodes.lock().contains(node);
+        has_taken_over || self.node.membership.roster().has_handed_over(node)
+    }
+
     /// Whether the last round that has waited for `node` did so in vain, and that node sends no heartbeats.
     pub(super) fn is_still_silent(&self, node: &str) -> bool {
         let Node { membership, clock, .. } = &*self.node;
         let heard_until = |at: MonotonicTime| at.plus_ms(membership.local_node().heartbeat_interval_ms * 3 / 2);
-        self.state.missed_nodes().silent_at(node).is_some()
+        self.peers.missed_nodes.lock().silent_at(node).is_some()
             && self.peers.last_heard(node).is_none_or(|at| heard_until(at) < clock.now())
     }
 

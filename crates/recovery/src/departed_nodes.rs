@@ -9,7 +9,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_node::Node;
 use lockgate_store::StoreError;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::lock_masters::LockMaster;
@@ -138,7 +137,7 @@ impl DepartedNodes<'_> {
     /// this node was not subscribed, a peer can have come and gone unseen.
     fn change_counters(&self) -> [u64; 5] {
         let left_epochs = self.recovery.leases.gate().map_or(0, |gate| gate.left_count());
-        let listed_departures = self.recovery.state.listed_nodes().departure_count();
+        let listed_departures = self.recovery.listed_nodes.lock().departure_count();
         let roster_db = self.recovery.leases.roster_db().get();
         let peers = self.recovery.node.membership.roster();
         [peers.departure_count(), peers.subscription_id(), left_epochs, listed_departures, roster_db.into()]
@@ -207,22 +206,20 @@ impl DepartedNodes<'_> {
 
     /// The leases of `node` that no running node is known to have.
     fn unprotected(&self, node: &str, entries: &NodeEntries) -> Option<HeldLeases> {
-        let RecoveryContext { state, .. } = self.recovery;
-        let Node { membership, clock, .. } = &*self.recovery.node;
         let leases = match self.successor.loaded_count(node, &entries.indexes) {
             // A master with older data can bring back the count of a node whose leases were taken over.
-            _ if state.has_taken_over(node) || membership.roster().has_handed_over(node) => return None,
+            _ if self.recovery.has_successor(node) => return None,
             Some(found) => entries.remaining_after(found),
             None => entries.count.map(|count| count.leases).or(entries.final_leases())?,
         };
-        leases.is_held_at(clock.now_unix_ms()).then_some(leases)
+        leases.is_held_at(self.recovery.node.clock.now_unix_ms()).then_some(leases)
     }
 
     /// Whether `node`, which is no peer, has really left, and is not a new node that has yet to introduce itself. An earlier process with
     /// this node's own ID never becomes a peer.
     fn has_departed(&self, node: &str, entries: &NodeEntries) -> bool {
         if entries.has_stopped_with_full_index()
-            || self.recovery.state.listed_nodes().is_silent(node)
+            || self.recovery.listed_nodes.lock().is_silent(node)
             || (self.recovery.node.settings.is_upstream_embedded && self.recovery.is_node_gone(node))
         {
             return true;
@@ -238,7 +235,7 @@ impl DepartedNodes<'_> {
 
     /// Takes over the indexes of `node` and deletes them, unless another node does. Returns when to look at them again, if at all.
     async fn take_over(&self, node: &str, indexes: &Indexes) -> Result<Option<Duration>, StoreError> {
-        let RecoveryContext { peers, state, .. } = self.recovery;
+        let RecoveryContext { peers, taken_over_nodes, .. } = self.recovery;
         let successor = self.successor;
         if peers.is_stopping()
             || peers.takeover_requests.is_working_for(node)
@@ -273,7 +270,7 @@ impl DepartedNodes<'_> {
                 if !self.recovery.answer_for_inherited_leases(self.router).await {
                     return Ok(Some(Duration::ZERO));
                 }
-                state.mark_taken_over(node);
+                taken_over_nodes.lock().insert(node);
             }
             self.replace_count(
                 node,

@@ -8,6 +8,7 @@ use lockgate_core::recovery::{CounterId, ExcludedSlots, SlotSet};
 use lockgate_node::Node;
 use lockgate_store::StoreError;
 use lockgate_telemetry::events::SystemEvent;
+use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::{Epoch, Version};
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
@@ -22,10 +23,9 @@ use crate::logic::{
 };
 use crate::lookup::is_roster_refused;
 use crate::records::{all_records, highest_numbers};
-use crate::restorer::Restorer;
+use crate::restorer::{RecoveryTotals, Restorer};
 use crate::roster_polls::{lacks_channels, wait_until_seen};
 use crate::round::{RoundDriver, RoundRunner};
-use crate::status::{EpochStart, RecoveryTotals};
 
 /// An open node's digests for a late one use at most this fraction of the master's free memory.
 const DIGESTS_MEMORY_DIVISOR: u64 = 8;
@@ -201,7 +201,7 @@ impl<'a> EpochRound<'a> {
         let facts = EpochFacts {
             name: self.epoch.identity.epoch_name.clone(),
             has_failed_over: self.has_failed_over(),
-            last_opened: recovery.state.last_epoch(),
+            last_opened: recovery.epoch_history.lock().last_epoch(),
             earlier_round: self.epoch.earlier_round.get().copied().flatten(),
         };
         let participant =
@@ -269,7 +269,8 @@ impl<'a> EpochRound<'a> {
     /// The highest cutoff that this node accepts. A master with data from before this node's first epoch lacks every write since. Its
     /// counters can still be higher, if the nodes of that epoch never saw them.
     fn cutoff_max(&self, roster: &Roster) -> u64 {
-        let first_epoch = self.recovery.state.first_epoch(self.master.keys.first_slot());
+        let roster_slot = self.master.keys.first_slot().map(Slot::number);
+        let first_epoch = self.recovery.epoch_history.lock().first_epoch(roster_slot);
         match first_epoch.zip(roster.data_round_at_s()) {
             Some((first, data_at_s)) if data_at_s < first.at_s => first.first_fence.saturating_sub(1),
             _ => u64::MAX,
@@ -312,7 +313,7 @@ impl<'a> EpochRound<'a> {
 
     /// Makes every later number exceed those of earlier epochs, and lets the counters show what has been restored.
     async fn raise_counters(&self, runner: &mut RoundRunner<'_, '_>) -> Result<(), StoreError> {
-        let RecoveryContext { node, state, .. } = self.recovery;
+        let RecoveryContext { node, checks, .. } = self.recovery;
         let Restorer { trust, cutoffs, .. } = &runner.restorer;
         let store = &node.store;
         self.recovery.leases.numbers().raise_all(store.fences().fence_floor() - 1);
@@ -323,7 +324,7 @@ impl<'a> EpochRound<'a> {
         }
         // The counters are above these records already, so a replica could have those counters and still lack what was restored.
         if *trust != Trust::Full && !cutoffs.is_empty() {
-            state.request_full_check(Box::new(|| {}));
+            checks.request_full_check(Box::new(|| {}));
         }
         Ok(())
     }
@@ -350,23 +351,19 @@ impl<'a> EpochRound<'a> {
         let round = roster.round_state();
         let is_unrecorded = self.has_failed_over() && round.has_missed_node && round.first_fence == 0;
         let own = if is_unrecorded { self.recovery.node.store.fences().min_fence_since_failover() } else { 0 };
-        roster.min_trusted_fence().max(self.recovery.state.min_trusted_fence()).max(own)
+        roster.min_trusted_fence().max(self.recovery.epoch_history.lock().min_trusted_fence()).max(own)
     }
 
     fn record_completion(&self, roster: &Roster, totals: RecoveryTotals, started_at: MonotonicTime) {
-        let RecoveryContext { state, .. } = self.recovery;
+        let RecoveryContext { state, peers, epoch_history, .. } = self.recovery;
         let Node { clock, membership, .. } = &*self.recovery.node;
         // Later rounds do not wait for these nodes unless they show up.
         let silent: Vec<&str> = roster.silent_nodes().collect();
         silent.iter().for_each(|node| membership.roster().forget_lease_keeper(node));
         if silent.iter().any(|node| !self.recovery.is_node_gone(node)) {
-            state.expect_late_node();
+            peers.expect_late_node();
         }
-        state.set_last_epoch(self.master.keys.first_slot(), roster);
-        if let Some(at_s) = roster.first_round_at_s() {
-            let first_fence = roster.round_state().first_fence;
-            state.record_opened_epoch(self.master.keys.first_slot(), EpochStart { at_s, first_fence });
-        }
+        epoch_history.lock().record_opened_epoch(self.master.keys.first_slot().map(Slot::number), roster);
         if self.has_failed_over() {
             let RecoveryTotals { restored, removed, conflicts, .. } = totals;
             let duration_us = clock.now().micros_since(started_at);

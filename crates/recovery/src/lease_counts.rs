@@ -19,7 +19,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn write_lease_counts(recovery: &RecoveryContext, router: &Rc<Router>) {
-    let RecoveryContext { peers, state, leases, .. } = recovery;
+    let RecoveryContext { peers, leases, .. } = recovery;
     let Node { store, .. } = &*recovery.node;
     let name = peers.own_name();
     loop {
@@ -33,7 +33,7 @@ pub async fn write_lease_counts(recovery: &RecoveryContext, router: &Rc<Router>)
         let count = count_leases(recovery);
         let writes = masters.iter().map(async |master| {
             if let Ok(true) = write_lease_count(&counts, &service, master.keys.first_slot(), &name, count).await {
-                state.rounds_announced.send_replace(());
+                peers.rounds_announced.send_replace(());
             }
         });
         let _ = tokio::time::timeout(WRITE_TIMEOUT, join_all(writes)).await;

@@ -70,7 +70,7 @@ impl<'a> MasterMonitor<'a> {
 
     async fn open_epochs(mut self) {
         let mut requests = self.gate.watch_requests();
-        let mut rounds = self.recovery.state.rounds_announced.subscribe();
+        let mut rounds = self.recovery.peers.rounds_announced.subscribe();
         let mut is_requested = true;
         let mut identify_at = Instant::now();
         self.report_at = self.is_awaited().then(Instant::now);
@@ -210,7 +210,7 @@ impl<'a> MasterMonitor<'a> {
         }
         let epoch = self.gate.epoch(self.address, identity);
         for other in known.iter().filter(|other| !Arc::ptr_eq(other, &epoch)) {
-            self.recovery.state.remember_trusted_fence(other.min_trusted_fence());
+            self.recovery.epoch_history.lock().remember_trusted_fence(other.min_trusted_fence());
             self.gate.leave(other);
         }
         if !epoch.is_recovered() {
@@ -248,7 +248,7 @@ impl<'a> MasterMonitor<'a> {
             Some(RosterStatus::Refused(error)) => self.on_refusal(Some(&error)),
             Some(RosterStatus::Outdated) | None => {
                 if report.is_some() {
-                    self.recovery.state.remember_trusted_fence(epoch.min_trusted_fence());
+                    self.recovery.epoch_history.lock().remember_trusted_fence(epoch.min_trusted_fence());
                     self.gate.leave(&epoch);
                 }
                 self.report_at = Some(Instant::now());
@@ -294,7 +294,7 @@ impl<'a> MasterMonitor<'a> {
     }
 
     fn prior_knowledge(&self, master: &LockMaster) -> PriorKnowledge {
-        match self.gate.left_count() > 0 || self.recovery.state.was_master_replaced() {
+        match self.gate.left_count() > 0 || self.recovery.epoch_history.lock().was_master_replaced() {
             true => PriorKnowledge::EarlierEpoch,
             false if self.was_added_later && master.keys.first_slot().is_some() => PriorKnowledge::OtherMasters,
             false => PriorKnowledge::None,

@@ -16,7 +16,6 @@ use crate::cold_start::check_first_masters;
 use crate::context::RecoveryContext;
 use crate::lookup::DRAIN_TIME;
 use crate::master_monitor::MasterMonitor;
-use crate::status::RecoveryState;
 
 /// Another worker may know of a new master before this one does, so an epoch at an unknown address is kept this long.
 const UNKNOWN_MASTER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,12 +53,12 @@ async fn run_monitors(recovery: &Arc<RecoveryContext>, router: &Rc<Router>) {
         let addresses: Vec<Address> = masters.iter().map(|master| master.links.endpoint().address.clone()).collect();
         for (address, monitor) in monitors.extract_if(|address, _| !addresses.contains(address)) {
             monitor.abort();
-            recovery.state.mark_master_replaced();
+            recovery.epoch_history.lock().mark_master_replaced();
             recovery.state.set_refusal(address.to_string(), None);
         }
         while tasks.try_join_next().is_some() {}
         // While the Sentinels name no master, the old one may yet stay.
-        if !addresses.is_empty() && leave_former_masters(&recovery.state, gate, router, &addresses).await {
+        if !addresses.is_empty() && leave_former_masters(recovery, gate, router, &addresses).await {
             continue;
         }
         for address in addresses {
@@ -84,7 +83,12 @@ async fn run_monitors(recovery: &Arc<RecoveryContext>, router: &Rc<Router>) {
 }
 
 /// Returns whether it has waited, in which case the masters may have changed again.
-async fn leave_former_masters(state: &RecoveryState, gate: &EpochGate, router: &Router, masters: &[Address]) -> bool {
+async fn leave_former_masters(
+    recovery: &RecoveryContext,
+    gate: &EpochGate,
+    router: &Router,
+    masters: &[Address],
+) -> bool {
     let others = gate.epochs().into_iter().filter(|epoch| !masters.contains(&epoch.address));
     let (former, unknown): (Vec<_>, Vec<_>) = others.partition(|epoch| epoch.is_recovered());
     for epoch in unknown {
@@ -101,7 +105,7 @@ async fn leave_former_masters(state: &RecoveryState, gate: &EpochGate, router: &
     former.iter().for_each(|epoch| gate.drain(epoch));
     tokio::time::sleep(DRAIN_TIME).await;
     for epoch in &former {
-        state.remember_trusted_fence(epoch.min_trusted_fence());
+        recovery.epoch_history.lock().remember_trusted_fence(epoch.min_trusted_fence());
         gate.leave(epoch);
     }
     true

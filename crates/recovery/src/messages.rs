@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::SlotSet;
+use lockgate_core::recovery::{PEER_RETENTION_MS, SlotSet};
 use lockgate_locks::wait_queues::WaitQueues;
 use lockgate_node::Node;
 use lockgate_node::peers::response::Takeover;
@@ -15,10 +15,13 @@ use lockgate_node::peers::{Query, RPC_TIMEOUT, RpcOrigin, RpcRequest, RpcRespons
 use lockgate_store::RegistryControl;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::cluster::state::ClusterState;
+use lockgate_upstream::ordered_watch as watch;
 use lockgate_upstream::router::Router;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::status::RecoveryState;
+use crate::checks::CheckRequests;
+use crate::logic::MissedNodes;
 use crate::takeover_requests::TakeoverRequests;
 
 /// How long a lease waits for a peer that has to know of it.
@@ -38,8 +41,11 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct RecoveryPeers {
     pub(super) node: Arc<Node>,
     leases: RegistryControl,
-    state: Arc<RecoveryState>,
+    checks: Arc<CheckRequests>,
     wait_queues: Arc<WaitQueues>,
+    /// Changes when a peer has started a round, or a roster has lost this node.
+    pub(super) rounds_announced: watch::Sender<()>,
+    pub(super) missed_nodes: Mutex<MissedNodes>,
     pub(super) takeover_requests: TakeoverRequests,
 }
 
@@ -47,10 +53,18 @@ impl RecoveryPeers {
     pub fn new(
         node: Arc<Node>,
         leases: RegistryControl,
-        state: Arc<RecoveryState>,
+        checks: Arc<CheckRequests>,
         wait_queues: Arc<WaitQueues>,
     ) -> Self {
-        RecoveryPeers { node, leases, state, wait_queues, takeover_requests: TakeoverRequests::default() }
+        RecoveryPeers {
+            node,
+            leases,
+            checks,
+            wait_queues,
+            rounds_announced: watch::Sender::default(),
+            missed_nodes: Mutex::default(),
+            takeover_requests: TakeoverRequests::default(),
+        }
     }
 
     /// The name of this run of the node in rosters.
@@ -160,7 +174,7 @@ impl RecoveryPeers {
             return;
         }
         let (checked, own) = tokio::sync::oneshot::channel();
-        self.state.request_full_check(Box::new(move || _ = checked.send(())));
+        self.checks.request_full_check(Box::new(move || _ = checked.send(())));
         let _ = tokio::time::timeout(CHECK_ALL_TIMEOUT, own).await;
     }
 
@@ -175,6 +189,20 @@ impl RecoveryPeers {
         join(self.check_own_locks(), of_peers).await;
     }
 
+    /// Tells the lease registry whether other nodes exist, and whether any of them keeps leases.
+    pub fn update_peer_flags(&self) {
+        let expects_late_node = self.leases.now() < self.missed_nodes.lock().late_node_deadline;
+        let roster = self.node.membership.roster();
+        self.leases.set_knows_other_nodes(!roster.peers().is_empty());
+        self.leases.set_has_peers(roster.has_lease_keepers() || expects_late_node);
+    }
+
+    /// Keeps the records that a peer would need, although no later round waits for the node that was silent.
+    pub fn expect_late_node(&self) {
+        self.missed_nodes.lock().late_node_deadline = self.leases.now().plus_ms(PEER_RETENTION_MS);
+        self.update_peer_flags();
+    }
+
     pub fn on_lease_keeper(&self, peer: &str) {
         self.node.membership.roster().mark_lease_keeper(peer);
         self.leases.set_has_peers(true);
@@ -186,12 +214,12 @@ impl RecoveryPeers {
             return origin.respond::<query::CheckAllLocks>(());
         }
         let (rpc, sender, request_id) = (self.node.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
-        self.state.request_full_check(Box::new(move || rpc.respond::<query::CheckAllLocks>(&sender, request_id, &())));
+        self.checks.request_full_check(Box::new(move || rpc.respond::<query::CheckAllLocks>(&sender, request_id, &())));
     }
 
     pub fn on_round_started(&self, router: &Rc<Router>) {
         router.master().report_possible_failover();
-        self.state.rounds_announced.send_replace(());
+        self.rounds_announced.send_replace(());
     }
 
     pub fn on_slot_round_started(&self, roster_slot: u16, router: &Rc<Router>) {

@@ -18,7 +18,6 @@ use crate::context::RecoveryContext;
 use crate::logic::restore::{Cutoffs, Digest, DigestSet, LostLease, Resolution, Trust, WritePhase};
 use crate::logic::{DigestList, Roster, restore};
 use crate::records::collect_digests;
-use crate::status::RecoveryTotals;
 use crate::storage::StepOutcome;
 
 /// How often a key is tried if its value keeps changing.
@@ -27,6 +26,16 @@ const STEP_ATTEMPTS_MAX: usize = 4;
 const STEPS_PER_ROUND_TRIP: usize = 1024;
 /// Further conflicts of one recovery are only counted.
 const CONFLICTS_LOGGED_MAX: u64 = 20;
+
+/// What one recovery has done.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RecoveryTotals {
+    pub restored: u64,
+    pub removed: u64,
+    pub conflicts: u64,
+    /// The recovery has failed to restore a `LOCK.*` hold that had not ended.
+    pub has_lost_hold: bool,
+}
 
 /// How far a phase has come.
 #[derive(Default)]

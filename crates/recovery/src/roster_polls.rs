@@ -48,7 +48,6 @@ pub async fn wait_for_polls(recovery: &RecoveryContext) {
 
 /// Polls the rosters while the upstream refuses the channels, until dropped.
 pub async fn poll_rosters(recovery: &RecoveryContext, router: &Rc<Router>) {
-    let RecoveryContext { state, .. } = recovery;
     let Node { settings, membership, .. } = &*recovery.node;
     if recovery.leases.gate().is_none() {
         return std::future::pending().await;
@@ -74,7 +73,7 @@ pub async fn poll_rosters(recovery: &RecoveryContext, router: &Rc<Router>) {
         });
         let rosters: Option<Vec<Roster>> = join_all(reads).await.into_iter().collect();
         if let Some(rosters) = rosters.filter(|rosters| !rosters.is_empty()) {
-            let left = state.listed_nodes().record_poll(&rosters, thresholds);
+            let left = recovery.listed_nodes.lock().record_poll(&rosters, thresholds);
             left.iter().for_each(|node| membership.roster().forget_lease_keeper(node));
         }
     }
@@ -89,9 +88,9 @@ async fn poll_master(recovery: &RecoveryContext, router: &Rc<Router>, master: &L
     let is_awaited_in = |roster: &Roster| roster.phase_of(&own_name) == Some(Phase::Expected);
     let roster = read_roster(&service, master.keys.first_slot()).await.ok()?;
     recovery.remember_members(&roster);
-    recovery.state.update_peer_flags();
+    recovery.peers.update_peer_flags();
     if is_awaited_in(&roster) {
-        recovery.state.rounds_announced.send_replace(());
+        recovery.peers.rounds_announced.send_replace(());
     }
     let register = match master.keys.steady_slot() {
         Some(slot) => &read_roster(&service, Some(slot)).await.ok()?,

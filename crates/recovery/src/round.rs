@@ -59,10 +59,11 @@ impl<K: RoundDriver> LocalNode for Node<'_, K> {
 
     fn fences(&self) -> FenceState {
         let fences = self.recovery.node.store.fences();
+        let min_trusted = self.recovery.epoch_history.lock().min_trusted_fence();
         FenceState {
             floor: fences.fence_floor(),
             offset_us: fences.failover_offset_us(),
-            min_trusted: self.recovery.state.min_trusted_fence(),
+            min_trusted,
             upstream_now_us: fences.upstream_now_us(),
         }
     }
@@ -185,7 +186,8 @@ impl RoundRunner<'_, '_> {
     }
 
     fn record_silent_nodes(&self, kind: &impl RoundDriver) {
-        let (RecoveryContext { node, state, .. }, roster) = (self.recovery, self.participant.roster());
+        let RecoveryContext { node, peers, .. } = self.recovery;
+        let roster = self.participant.roster();
         if roster.round().as_ref() != Some(self.participant.round()) {
             return;
         }
@@ -194,11 +196,11 @@ impl RoundRunner<'_, '_> {
             first_fence: self.participant.round().first_fence,
             at_s: node.store.fences().upstream_now_us() / 1_000_000,
         };
-        roster.members().for_each(|member| state.missed_nodes().record_presence(member, &restored_slots));
+        roster.members().for_each(|member| peers.missed_nodes.lock().record_presence(member, &restored_slots));
         for silent in roster.silent_nodes() {
-            state.missed_nodes().record_silence(silent, &restored_slots, missed, node.clock.now());
+            peers.missed_nodes.lock().record_silence(silent, &restored_slots, missed, node.clock.now());
             if !restored_slots.is_empty() && !self.recovery.is_node_gone(silent) {
-                state.expect_late_node();
+                peers.expect_late_node();
             }
         }
     }

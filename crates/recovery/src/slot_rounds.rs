@@ -21,9 +21,8 @@ use crate::logic::restore::{Cutoffs, Trust};
 use crate::logic::{Outcome, Participant, Preparation, RecordSelection, Roster, RoundTarget};
 use crate::lookup::{DRAIN_TIME, master_at, wait_until};
 use crate::records::{all_records, highest_lease_numbers};
-use crate::restorer::Restorer;
+use crate::restorer::{RecoveryTotals, Restorer};
 use crate::round::{RoundDriver, RoundRunner};
-use crate::status::RecoveryTotals;
 use crate::storage::MasterConnection;
 
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -308,7 +307,7 @@ impl RoundDriver for SlotRounds<'_> {
             restorer.begin(Cutoffs::default(), Trust::DigestsOnly);
         }
         let missed_rounds =
-            if scope.restores_all { self.recovery.state.missed_nodes().missed(&checked) } else { Vec::new() };
+            if scope.restores_all { self.recovery.peers.missed_nodes.lock().missed(&checked) } else { Vec::new() };
         self.entered = Some((scope, begun_at));
         let (restores, is_incomplete) = (!restorer.cutoffs.is_empty(), self.recovery.has_dropped_records());
         Ok(Preparation { restores, is_incomplete, excluded, missed_rounds })

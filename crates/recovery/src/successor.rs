@@ -93,9 +93,8 @@ impl<'a> Successor<'a> {
         if let Some(key_count) = self.loaded_count(node, indexes) {
             return Ok(key_count);
         }
-        let RecoveryContext { state, .. } = self.recovery;
         let Node { store, .. } = &*self.recovery.node;
-        state.mark_leases_inherited();
+        self.recovery.checks.mark_leases_inherited();
         // A node restores records only on a master that follows one which it has known. So it opens the present masters before it reads.
         for (roster_slot, _) in indexes {
             let (service, [roster, _]) =
@@ -163,7 +162,7 @@ impl Successor<'_> {
             return Err(master_changed());
         }
         if request.is_complete && self.has_kept_all() {
-            self.recovery.state.mark_taken_over(node);
+            self.recovery.taken_over_nodes.lock().insert(node);
         }
         Ok(if indexes.is_empty() || self.store_own_index().await { Takeover::Stored } else { Takeover::Loaded })
     }

@@ -314,7 +314,7 @@ impl WatchLinkDriver {
         self.users.event_publisher.report_membership_changes();
         self.users.probes.adopt_peer_fences();
         self.users.node_messages.follow_peer_detections();
-        self.recovery.state.update_peer_flags();
+        self.recovery.peers.update_peer_flags();
     }
 
     fn on_reply(&mut self, connection: &mut WatchConnection<'_>, kind: WatchReply, reply: Option<&Value<'_>>) {

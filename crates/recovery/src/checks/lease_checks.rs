@@ -43,15 +43,15 @@ impl LeaseChecks {
     }
 
     pub fn has_leases(&self) -> bool {
-        self.recovery.state.has_inherited_leases() || !self.checked_databases.is_empty()
+        self.recovery.checks.has_inherited_leases() || !self.checked_databases.is_empty()
     }
 
     /// Returns the due checks, in groups that one command can read.
     pub fn take_due(&mut self) -> Vec<Vec<DueCheck>> {
         let leases = &self.recovery.leases;
-        let state = &self.recovery.state;
+        let checks = &self.recovery.checks;
         let mut due = Vec::new();
-        let room = KEYS_IN_FLIGHT_MAX.saturating_sub(self.keys_in_flight + state.inspection_count());
+        let room = KEYS_IN_FLIGHT_MAX.saturating_sub(self.keys_in_flight + checks.inspection_count());
         if room < KEYS_PER_READ_MAX || !leases.take_check_request() {
             return Vec::new();
         }
@@ -68,7 +68,7 @@ impl LeaseChecks {
         if due.len() == room {
             leases.request_checks();
         }
-        let mut due = state.screen_checks(due, now);
+        let mut due = checks.screen_checks(due, now);
         due.extend(self.groups.take_changed().map(|key| DueCheck { key, needs_lease: false }));
         self.keys_in_flight += due.len();
         due.sort_by_key(|check| check.key.db);
@@ -107,7 +107,7 @@ impl LeaseChecks {
         };
         let is_denied = error.is_some_and(ErrorKind::is_permission_denied);
         self.may_use_mget &= checks.len() == 1 || !is_denied;
-        self.recovery.state.set_denied(&checks, is_denied && checks.len() == 1);
+        self.recovery.checks.set_denied(&checks, is_denied && checks.len() == 1);
         let now = leases.now();
         let count = checks.len();
         let mut has_change = false;
@@ -119,7 +119,7 @@ impl LeaseChecks {
             }
             let value = value.map(|value| if let Value::Bulk(value) = value { Some(*value) } else { None });
             if value == Some(None) {
-                self.recovery.state.on_leased_key_absent(now);
+                self.recovery.checks.on_leased_key_absent(now);
             }
             // A marker agrees with no lease, so each check of a shared or counted hold, or of a hash or sorted set, leads to an inspection.
             let disagrees = value.is_some_and(|value| !ledger.agrees_with(&key, value));
@@ -130,7 +130,7 @@ impl LeaseChecks {
                 self.groups.on_read(&key, value.flatten(), |hold_key| leases.ledger(hold_key).has_lease(hold_key));
             outdated.iter().for_each(|hold_key| self.recovery.leases.request_check(hold_key));
             if needs_lease || disagrees {
-                self.recovery.state.request_checks_of([key]);
+                self.recovery.checks.request_checks_of([key]);
             }
         }
         if is_tracked {

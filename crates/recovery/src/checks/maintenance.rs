@@ -30,16 +30,16 @@ pub async fn maintain_ledgers(recovery: &RecoveryContext, holds: &Holds, router:
 }
 
 async fn sweep_periodically(recovery: &RecoveryContext, router: &Router) {
-    let RecoveryContext { leases, state, .. } = recovery;
+    let RecoveryContext { leases, peers, checks, .. } = recovery;
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        state.update_peer_flags();
+        peers.update_peer_flags();
         // A round relies on a lock whose digest was published, even if the lock expires before it is written.
         let is_recovering = leases.gate().is_some_and(|gate| gate.epochs().iter().any(|epoch| !epoch.is_recovered()))
             || router.cluster_state().is_some_and(|cluster| cluster.slots.read(SlotTable::may_have_lost_keys));
         let keeps_expired = leases.has_peers() || is_recovering;
         leases.ledgers().iter().for_each(|ledger| ledger.lock().sweep(leases.now(), keeps_expired));
-        state.forget_ended_denials();
+        checks.forget_ended_denials();
         if !leases.is_empty() {
             leases.request_checks();
         }
@@ -78,21 +78,21 @@ impl Checker<'_> {
 
     async fn check_changed_keys(&self) {
         loop {
-            self.recovery.state.inspection_requested.notified().await;
-            let mut keys = self.recovery.state.take_inspections();
-            let screened = self.recovery.state.take_checks_to_screen();
+            self.recovery.checks.inspection_requested.notified().await;
+            let mut keys = self.recovery.checks.take_inspections();
+            let screened = self.recovery.checks.take_checks_to_screen();
             keys.extend(screened.iter().map(|check| check.key.clone()));
             // The watch link may have been waiting for room.
             self.recovery.leases.request_checks();
             self.check(keys).await;
-            self.recovery.state.finish_screening(screened);
+            self.recovery.checks.finish_screening(screened);
         }
     }
 
     async fn check_all_on_request(&self) {
         loop {
-            self.recovery.state.full_check_requested.notified().await;
-            let waiting = self.recovery.state.take_waiting_checks();
+            self.recovery.checks.full_check_requested.notified().await;
+            let waiting = self.recovery.checks.take_waiting_checks();
             self.check_slots(|_| true).await;
             waiting.into_iter().for_each(|on_checked| on_checked());
         }

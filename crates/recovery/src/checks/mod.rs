@@ -4,8 +4,10 @@
 mod group_leases;
 mod lease_checks;
 mod maintenance;
+mod requests;
 mod tracking_limit;
 
 pub use lease_checks::LeaseChecks;
 pub use maintenance::maintain_ledgers;
+pub use requests::CheckRequests;
 pub use tracking_limit::LIMIT_SETTING;

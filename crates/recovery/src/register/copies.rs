@@ -63,7 +63,7 @@ impl Copier<'_> {
                 () = arrived => {}
                 () = self.recovery.leases.roster_db().became_common.notified() => {
                     self.recovery.node.membership.request_heartbeat();
-                    self.recovery.state.rounds_announced.send_replace(());
+                    self.recovery.peers.rounds_announced.send_replace(());
                 }
                 Some(()) = catching_up.next() => {}
                 () = tokio::time::sleep(INTERVAL) => {}

@@ -166,7 +166,7 @@ impl GrantorNode for RecoveryContext {
     }
 
     fn has_taken_over(&self, node: &str) -> bool {
-        self.state.has_taken_over(node) || self.node.membership.roster().has_handed_over(node)
+        self.has_successor(node)
     }
 
     fn departure(&self) -> Option<Departure> {

@@ -1,4 +1,4 @@
-//! The nodes that have missed rounds. A roster serves one master, and one for slots soon expires, so each node remembers them itself. No I/O.
+//! The nodes that have missed rounds. A roster serves one master, and one for slots soon expires, so each node remembers them itself.
 
 use std::collections::BTreeMap;
 
@@ -20,16 +20,20 @@ struct MissedNode {
 }
 
 #[derive(Debug, Default)]
-pub struct MissedNodes(BTreeMap<String, MissedNode>);
+pub struct MissedNodes {
+    by_name: BTreeMap<String, MissedNode>,
+    /// Until then, a node that has missed a recovery takes this one's digests for complete if it returns. On the ledgers' clock.
+    pub late_node_deadline: MonotonicTime,
+}
 
 impl MissedNodes {
     pub fn record_silence(&mut self, node: &str, restored_slots: &SlotSet, round: MissedRound, now: MonotonicTime) {
-        if self.0.len() >= NODES_MAX && !self.0.contains_key(node) {
-            let oldest = self.0.iter().min_by_key(|(_, missed)| missed.silent_at).map(|(name, _)| name.clone());
-            self.0.remove(&oldest.unwrap_or_default());
+        if self.by_name.len() >= NODES_MAX && !self.by_name.contains_key(node) {
+            let oldest = self.by_name.iter().min_by_key(|(_, missed)| missed.silent_at).map(|(name, _)| name.clone());
+            self.by_name.remove(&oldest.unwrap_or_default());
         }
         let new = || MissedNode { silent_at: None, slots: SlotSet::default(), first_round: round };
-        let missed = self.0.entry(node.to_owned()).or_insert_with(new);
+        let missed = self.by_name.entry(node.to_owned()).or_insert_with(new);
         if missed.slots.is_empty() {
             missed.first_round = round;
         }
@@ -38,20 +42,20 @@ impl MissedNodes {
     }
 
     pub fn record_presence(&mut self, node: &str, restored_slots: &SlotSet) {
-        let Some(missed) = self.0.get_mut(node) else { return };
+        let Some(missed) = self.by_name.get_mut(node) else { return };
         (missed.silent_at, missed.slots) = (None, missed.slots.filter(|slot| !restored_slots.contains(slot)));
         if missed.slots.is_empty() {
-            self.0.remove(node);
+            self.by_name.remove(node);
         }
     }
 
     pub fn silent_at(&self, node: &str) -> Option<MonotonicTime> {
-        self.0.get(node)?.silent_at
+        self.by_name.get(node)?.silent_at
     }
 
     /// The nodes that are late for any of `slots`.
     pub fn missed(&self, slots: &SlotSet) -> Vec<(String, MissedRound)> {
-        let late = self.0.iter().filter(|(_, missed)| missed.slots.iter().any(|slot| slots.contains(slot)));
+        let late = self.by_name.iter().filter(|(_, missed)| missed.slots.iter().any(|slot| slots.contains(slot)));
         late.map(|(node, missed)| (node.clone(), missed.first_round)).collect()
     }
 }
