@@ -224,3 +224,20 @@ fn an_exec_that_the_node_refuses_leaves_no_watch_to_the_next_client() {
     assert_eq!(ann.run("SET team:a 1"), OK());
     assert_eq!(one_by_one(&mut log_in_as_team(&node), &["MULTI", "SET team:b 1", "EXEC"]).items(), [OK()]);
 }
+
+/// Redis' own ACL lets these pass.
+#[test]
+fn a_destination_that_the_key_specifications_miss_is_checked() {
+    let server = RedisServer::start();
+    let node = start_node(&server.url(), TEAM_USERS);
+    let mut team = log_in_as_team(&node);
+    for line in [
+        "GEORADIUS team:g 50 50 1 km STORE team:x STORE {}:x",
+        "GEORADIUSBYMEMBER team:g a 1 km STOREDIST team:x STOREDIST {}:x",
+        "SORT team:l STORE get STORE {}:x",
+        "PFMERGE {}:x",
+    ] {
+        assert!(!team.run(&line.replace("{}", "team")).is_error("NOPERM"), "{line}");
+        assert!(team.run(&line.replace("{}", "other")).is_error("NOPERM"), "{line}");
+    }
+}

@@ -62,8 +62,9 @@ pub fn authorize_with_reported_keys(
     reported: Option<&ReportedKeys>,
 ) -> Result<(), Denial> {
     let authorize_one = |request: Request<'_>| {
-        let reported = reported.filter(|_| catalog.command(request.command).keys(request.args).is_incomplete());
-        authorize_with_keys(user, catalog, request, reported.and_then(|keys| keys.locate(request.args)))
+        let found = catalog.command(request.command).keys(request.args);
+        let reported = reported.filter(|_| found.is_incomplete()).and_then(|keys| keys.locate(request.args));
+        authorize_with_keys(user, catalog, request, reported.map(|keys| keys.or_guess(found)))
     };
     authorize_one(request)?;
     let Some(nested_index) = catalog.command(request.command).nested_command_index else { return Ok(()) };

@@ -134,7 +134,7 @@ fn find_sort_keys(args: &[&[u8]], keys: &mut KeyArgs) {
         if is_one_of(arg, &["store"]) && at + 1 < args.len() {
             store = Some(at + 1);
         }
-        at += option_arg_count(arg, &[("limit", 3), ("get", 2), ("by", 2)]).unwrap_or(1);
+        at += option_arg_count(arg, SORT_OPTIONS).unwrap_or(1);
     }
     if let Some(at) = store {
         keys.push(at, KeyPermission::WRITE);

@@ -52,6 +52,12 @@ impl KeyArgs {
         }
     }
 
+    /// Takes the keys of `guess` if there are no others. The upstream names no key if the arguments do not fit all its specifications, and
+    /// may run the command anyway.
+    pub(crate) fn or_guess(self, guess: KeyArgs) -> KeyArgs {
+        if self.keys.is_empty() { KeyArgs { keys: guess.keys, ..self } } else { self }
+    }
+
     pub(crate) fn mark_incomplete(&mut self) {
         self.is_incomplete = true;
     }

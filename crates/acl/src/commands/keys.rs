@@ -194,6 +194,12 @@ impl KeyFinder {
         for spec in self.specs.iter().filter(|spec| self.uses_key_specs && !spec.is_not_key) {
             fits_specs &= spec.collect_keys(args, &mut listed).is_ok();
         }
+        // A specification finds the first `STORE`, and the command writes to the last.
+        if let (true, Some(finder @ CustomKeyFinder::GeoRadius)) = (fits_specs, self.custom_finder)
+            && !finder.find(args, &mut listed)
+        {
+            listed.mark_incomplete();
+        }
         if !self.has_keys() || (fits_specs && (self.custom_finder.is_some() || !self.is_partial)) {
             return listed;
         }
@@ -204,7 +210,7 @@ impl KeyFinder {
         };
         keys.assume_permission(self.assumed_permission);
         if !is_complete {
-            if self.is_partial && keys.as_slice().is_empty() {
+            if keys.as_slice().is_empty() {
                 keys = listed;
             }
             keys.mark_incomplete();
