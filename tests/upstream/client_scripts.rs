@@ -71,11 +71,16 @@ const CALLS: [fn(&mut Wire, &Script, &str) -> Reply; 7] = [
         let steps = [command(&["WATCH", key]), command(&["MULTI"]), script.call(key), command(&["EXEC"])];
         steps.map(|step| last_reply(client, &[step]))[3].items()[0].clone()
     },
-    // Neither of these calls makes the server keep the script.
+    // None of the first three calls makes the server keep the script.
     |client, script, key| {
         let discarded = [command(&["MULTI"]), script.call(key), command(&["DISCARD"])];
         assert_eq!(last_reply(client, &discarded).text(), "OK");
-        last_reply(client, &[command(&["EVALSHA", &script.digest, "9", key]), script.call(key)])
+        let malformed = command(&["EVALSHA", &script.digest, "2", key]);
+        assert!(
+            last_reply(client, &[command(&["MULTI"]), malformed.clone(), command(&["EXEC"])]).items()[0]
+                .is_error("ERR")
+        );
+        last_reply(client, &[malformed, script.call(key)])
     },
 ];
 
@@ -255,8 +260,32 @@ fn a_user_who_loses_the_permission_for_texts_goes_on_with_digests() {
     fixture.direct_client().run("ACL SETUSER ann on >secret ~* +@all");
     let mut ann = fixture.client();
     assert_eq!(ann.run("AUTH ann secret").text(), "OK");
-    let script = Script::new(1).eval(&mut ann);
+    let [first, script] = [1, 2].map(|number| Script::new(number).eval(&mut ann));
+    assert_eq!(last_reply(&mut ann, &[first.call("k")]), first.result());
     fixture.direct_client().run("ACL SETUSER ann -eval");
     assert!(last_reply(&mut ann, &[script.call("k")]).is_error("NOPERM"), "the node learns of it only from this");
     assert_eq!(last_reply(&mut ann, &[script.call("k")]), script.result());
+}
+
+#[test]
+fn a_refused_flush_takes_no_script_away() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let node = cluster.lockgate();
+    let mut client = node.wire();
+    let script = Script::new(7).eval(&mut client);
+    assert!(client.run("SCRIPT FLUSH SOON").is_error("ERR"));
+    KEYS.iter().for_each(|key| assert_eq!(last_reply(&mut client, &[script.call(key)]), script.result()));
+}
+
+#[test]
+fn a_loaded_script_outlasts_many_others_after_a_restart_of_redis_88() {
+    let upstream = Upstream::for_failovers_with(UpstreamKind::OneServer, ServerKind::Redis88, &[]);
+    let mut deployment = Deployment::start(upstream, 1, "");
+    let mut client = deployment.nodes[0].wire();
+    let script = Script::new(0).load(&mut client);
+    deployment.upstream.fail(Failure::EmptyRestart);
+    await_master(&deployment.nodes[0], &deployment.upstream);
+    assert_eq!(last_reply(&mut client, &[script.call("k")]), script.result());
+    (1..600).for_each(|number| drop(Script::new(number).eval(&mut client)));
+    assert_eq!(last_reply(&mut client, &[script.call("k")]), script.result());
 }

@@ -35,6 +35,7 @@ fn state_holds_or_closes(upstream: Upstream, fail: impl FnOnce(&mut Upstream)) {
     for mut client in [function, configured] {
         assert_eq!(client.read_until_closed(TIMEOUT), Ok(Vec::new()));
     }
+    assert_eq!(writer.run("SET {b}later 1").text(), "OK");
     writer.ask_line("WAIT 0 1");
     assert_eq!(writer.read_until_closed(TIMEOUT), Ok(Vec::new()), "the write may be lost");
     let _ = watcher.try_send(b"MULTI\r\nSET {b}watched 1\r\nEXEC\r\nQUIT\r\n");

@@ -13,9 +13,9 @@ use super::auth::{
 use super::backend::{Admission, CommandKind, SendCommand, Ticket, is_conditional_exec, is_write_command};
 use super::client::{DelayedOutput, Prerequisite};
 use super::commands::{
-    RESERVED_CHANNEL_ERROR, answer_sentinel_discovery, forward_serially_on_dedicated, handle_address_command,
-    meet_prerequisite, record_cluster_command, record_library, redirect_cluster_client, reveals_server_addresses,
-    run_client_command, run_command_introspection, run_deluser, run_info,
+    RESERVED_CHANNEL_ERROR, answer_sentinel_discovery, flush_scripts, forward_serially_on_dedicated,
+    handle_address_command, meet_prerequisite, record_cluster_command, record_library, redirect_cluster_client,
+    reveals_server_addresses, run_client_command, run_command_introspection, run_deluser, run_info,
 };
 use super::locks::{
     LockCommandFilter, PauseOutcome, Route, Sender, read_around, route_quorum_command, send_observed, shadow_mode_sink,
@@ -35,6 +35,7 @@ use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::error::ProtocolError;
 use lockgate_resp::protocol::inline;
 use lockgate_resp::protocol::request::RequestFrame;
+use lockgate_upstream::client_scripts::ScriptCommand;
 use lockgate_upstream::cluster::slot_of_command;
 use lockgate_upstream::connect::Identity;
 use lockgate_upstream::link::ReplySink;
@@ -128,17 +129,12 @@ async fn route_serial_command(
     plan: Option<WritePlan>,
 ) -> SerialResult {
     let (name, upstream) = (&command[frame.name_range.clone()], conn.worker().links().upstream_info());
-    let handling = upstream.table.find(name).map(|entry| entry.handling);
     if conn.worker().shared.unsent_subscriptions.must_wait(command) {
         conn.while_connected(Box::pin(conn.worker().shared.unsent_subscriptions.wait_for_earlier(command))).await?;
     }
     conn.client.record_writes(command, frame);
     record_library(&conn.client, name, command);
-    if let Backend::Shared(links) = &mut conn.backend
-        && handling != Some(Handling::Dedicated(DedicatedReason::Wait))
-    {
-        links.mark_master_used();
-    }
+    conn.client.mark_servers_used();
     if conn.key().identity == Identity::Unauthenticated
         && Box::pin(answer_sentinel_discovery(conn, name, command)).await?
     {
@@ -415,6 +411,9 @@ async fn run_on_shared_link(
             conn.send_reply(&reply);
             return Ok(());
         }
+        Handling::Shared if ScriptCommand::parse(command) == Some(ScriptCommand::Flush) => {
+            return Box::pin(flush_scripts(conn, command)).await;
+        }
         Handling::Script => {
             conn.drain_replies().await?;
             if let Backend::Shared(links) = &mut conn.backend {
@@ -440,16 +439,12 @@ async fn run_on_dedicated_link(
         conn.send_reply(&reply);
         return Ok(());
     }
-    let written_master = match &conn.backend {
-        Backend::Shared(links) if reason == DedicatedReason::Wait => links.used_master.clone(),
-        _ => None,
-    };
     let links = conn.worker().links();
     let blocks_in_cluster = reason == DedicatedReason::Blocking && links.cluster().is_some();
     let slot = blocks_in_cluster.then(|| slot_of_command(&links.upstream_info(), command, frame)).flatten();
     conn.acquire_dedicated_link(reason, slot).await?.map_err(|error| SerialError::no_dedicated_link(reason, error))?;
-    // The new master would confirm a write that it may never have got. A direct connection would have closed with the old one.
-    if written_master.is_some_and(|master| master.has_changed()) {
+    // Only this link may have shown the node that the master has changed.
+    if reason == DedicatedReason::Wait && conn.client.may_have_lost_writes() {
         return Err(SerialError::Close(Vec::new()));
     }
     forward_serially_on_dedicated(conn, command, frame).await.map(drop)

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use memchr::memmem::Finder;
 
 use lockgate_resp::protocol::args::{args, is_one_of, lowercase_into, push_length_line};
+use lockgate_resp::protocol::number::parse_safe_integer;
 
 /// A script's SHA1, as lower-case hex digits.
 pub type Digest = [u8; 40];
@@ -82,6 +83,13 @@ pub(super) fn possible_calls(requests: &[u8]) -> impl Iterator<Item = (CallForm,
         let digest = requests[at + DIGEST_HEADER.len()..].get(..size_of::<Digest>())?;
         Some((form, parse_digest(digest)?))
     })
+}
+
+/// Whether Redis accepts the number of keys in the call `command`. It checks that before it loads the script, in a transaction only at `EXEC`.
+pub(super) fn has_valid_key_count(command: &[u8]) -> bool {
+    let arg_count = command.get(1..).and_then(|line| parse_safe_integer(line.split(|byte| *byte == b'\r').next()?, 0));
+    let key_count = args(command).nth(2).and_then(|count| parse_safe_integer(count, 0));
+    key_count.zip(arg_count).is_some_and(|(keys, all)| keys + 3 <= all)
 }
 
 /// The call by digest that `command` begins, with `text` in place of the digest.

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::command::{CallForm, Digest, ScriptCommand, possible_calls, with_text};
+use super::command::{CallForm, Digest, ScriptCommand, has_valid_key_count, possible_calls, with_text};
 use super::table::{ScriptTable, ServerRun};
 use crate::connect::Identity;
 use crate::link::scripts::CommandPermission;
@@ -97,6 +97,7 @@ impl LinkScripts {
         }
         let rewritten = with_text(command, form, &self.text_to_send(&call)?)?;
         match queued.as_mut() {
+            _ if !has_valid_key_count(command) => {}
             Some(queued) => queued.push(call),
             None => self.add_sent([call]),
         }

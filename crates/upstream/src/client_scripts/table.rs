@@ -16,6 +16,9 @@ const ALL_TEXTS_MAX_BYTES: usize = 32 << 20;
 /// Beyond these limits, a script's servers and the users are forgotten, and found out again.
 const RUNS_MAX: usize = 1024;
 const USERS_MAX: usize = 4096;
+/// Redis 7.4 and later keep only the last 500 scripts that came with `EVAL`, which a link also uses for one that its client has loaded for
+/// good. So all texts are sent again after this many new scripts.
+const NEW_SCRIPTS_BEFORE_RESEND: usize = 100;
 
 /// Identifies one run of one server, which is as long as it keeps a script.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,6 +75,7 @@ struct State {
     /// The oldest script comes first.
     eviction_order: VecDeque<Digest>,
     text_bytes: usize,
+    added_count: usize,
     /// By user name, and then by [`CallForm`].
     permissions: FastMap<Box<[u8]>, [CommandPermission; 2]>,
 }
@@ -79,6 +83,14 @@ struct State {
 impl State {
     fn permission(&self, user: &[u8], form: CallForm) -> CommandPermission {
         self.permissions.get(user).map_or(CommandPermission::Unknown, |forms| forms[form as usize])
+    }
+
+    fn forget_confirmations(&mut self) {
+        for script in self.scripts.values_mut() {
+            if let Presence::Confirmed(runs) = &mut script.presence {
+                runs.clear();
+            }
+        }
     }
 
     /// Evicts the oldest scripts, and gives those in use a second chance. Scripts that a client makes up for one call thus go first.
@@ -130,6 +142,10 @@ impl ScriptTable {
             return;
         }
         state.make_room(text.len());
+        state.added_count += 1;
+        if state.added_count.is_multiple_of(NEW_SCRIPTS_BEFORE_RESEND) {
+            state.forget_confirmations();
+        }
         let text = Arc::<[u8]>::from(text);
         state.text_bytes += text.len();
         state.digests.insert(text.clone(), digest);
@@ -138,11 +154,9 @@ impl ScriptTable {
         self.has_scripts.store(true, Ordering::Relaxed);
     }
 
-    /// Leaves the answer to the servers for a script whose sender has sent `SCRIPT FLUSH`. The text stays, as the upstream may refuse that.
-    pub fn on_flush(&self, digest: &Digest) {
-        if let Some(script) = self.state.write().scripts.get_mut(digest) {
-            script.presence = Presence::AsTheClientLeftIt;
-        }
+    /// Leaves the answer to each call to the servers, which have all run `SCRIPT FLUSH`.
+    pub fn on_flush(&self) {
+        self.state.write().scripts.values_mut().for_each(|script| script.presence = Presence::AsTheClientLeftIt);
     }
 
     /// From now on, a link may lead to a server that no client's command has reached.
@@ -250,7 +264,7 @@ mod tests {
         table.on_new_server();
         table.add(b"return 1", true);
         assert!(needs_text(&table, &digest, SECOND), "another client's load may fail");
-        table.on_flush(&digest);
+        table.on_flush();
         assert!(!needs_text(&table, &digest, SECOND));
     }
 

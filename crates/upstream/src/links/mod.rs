@@ -180,12 +180,6 @@ impl ServerLinks {
         links
     }
 
-    /// See [`Servers::change_count`](crate::servers::Servers::change_count).
-    #[inline]
-    pub fn server_changes(&self) -> u64 {
-        self.connector.context.servers.change_count()
-    }
-
     fn close_stale_links(&self) {
         if let Some(cluster) = self.cluster() {
             // Apply the slot map here too: blocked or subscribed clients send no command that would trigger it after a failover.

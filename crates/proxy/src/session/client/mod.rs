@@ -50,6 +50,8 @@ pub struct Client {
     /// On a cluster, the slots that the client has written since its last satisfied `WAIT`.
     pub written_slots: Option<Rc<RefCell<UnreplicatedWrites>>>,
     sent_scripts: SentScripts,
+    /// The number of server changes before the client's first command that may have reached a server.
+    changes_at_first_use: OnceCell<u64>,
     /// It has been given a slot map, or has sent a command that only cluster clients use.
     pub follows_moved: Cell<bool>,
     /// The version of the directory up to which its slot map is known to name no node that stops.
@@ -79,6 +81,7 @@ impl Client {
             async_calls: OnceCell::new(),
             call_order: OnceCell::new(),
             sent_scripts: SentScripts::default(),
+            changes_at_first_use: OnceCell::new(),
             follows_moved: Cell::new(false),
             slot_map_version: Cell::new(0),
             topology_reader: Cell::default(),

@@ -37,8 +37,7 @@ impl SentScripts {
         self.by_digest.borrow().get(digest).copied().or(self.others.get())
     }
 
-    /// Forgets the scripts, and returns their digests.
-    pub fn take(&self) -> impl Iterator<Item = Digest> {
-        self.by_digest.take().into_keys()
+    pub fn clear(&self) {
+        self.by_digest.take();
     }
 }

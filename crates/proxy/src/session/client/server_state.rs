@@ -17,8 +17,10 @@ pub enum Prerequisite {
     None { text_bytes: usize },
     /// The upstream has to say whether the user may send a script's text.
     TextPermission(CallForm),
-    /// A script that this connection has sent, and that no link can send to a server that may lack it.
-    LostScript,
+    /// Something that a server may lack and cannot be given: a script that this connection has sent, or the writes before its `WAIT`.
+    Lost,
+    /// The node has to see whether `SCRIPT FLUSH` succeeds.
+    FlushReply,
     /// The command changes a server, so the connection has to end with that server.
     Binding,
 }
@@ -40,8 +42,21 @@ impl Client {
     pub fn check_server_state(&self, auth: &SessionAuth, name: &[u8], command: &[u8]) -> Prerequisite {
         match (name.first().map(u8::to_ascii_lowercase), name.len()) {
             (Some(b'e'), 4 | 7 | 10) | (Some(b's' | b'c' | b'm'), 6) | (Some(b'f'), 8) => self.inspect(auth, command),
+            (Some(b'w'), 4 | 7) if is_one_of(name, &["wait", "waitaof"]) && self.may_have_lost_writes() => {
+                Prerequisite::Lost
+            }
             _ => Prerequisite::NONE,
         }
+    }
+
+    #[inline]
+    pub fn mark_servers_used(&self) {
+        self.changes_at_first_use.get_or_init(|| self.worker.shared.servers.change_count());
+    }
+
+    /// If so, `WAIT` would confirm writes that the master does not have. A direct connection would have closed with the former one.
+    pub fn may_have_lost_writes(&self) -> bool {
+        self.changes_at_first_use.get().is_some_and(|changes| *changes != self.worker.shared.servers.change_count())
     }
 
     fn inspect(&self, auth: &SessionAuth, command: &[u8]) -> Prerequisite {
@@ -51,14 +66,15 @@ impl Client {
         let table = self.worker.shared.servers.scripts();
         match ScriptCommand::parse(command) {
             Some(ScriptCommand::Call(form, digest)) => return self.check_call(auth, form, &digest),
-            Some(ScriptCommand::Eval(form, text)) => {
-                // If the upstream denies a link's text, it is asked after all.
-                table.set_permission(self.upstream_user(auth), form, CommandPermission::Allowed);
+            Some(ScriptCommand::Eval(_, text)) => {
                 // Even one server may not get it, because Lockgate answers some calls of lock scripts itself.
                 self.add_sent(table.add(text, false), self.has_one_master());
             }
             Some(ScriptCommand::Load(text)) => self.add_sent(table.add(text, self.has_one_master()), true),
-            Some(ScriptCommand::Flush) => self.sent_scripts.take().for_each(|sent| table.on_flush(&sent)),
+            Some(ScriptCommand::Flush) => {
+                self.sent_scripts.clear();
+                return Prerequisite::FlushReply;
+            }
             None if changes_server(command) => return Prerequisite::Binding,
             None => {}
         }
@@ -81,7 +97,7 @@ impl Client {
         self.info().bind_to_servers();
         match sent.is_on_all_masters && sent.server_changes == servers.change_count() {
             true => Prerequisite::NONE,
-            false => Prerequisite::LostScript,
+            false => Prerequisite::Lost,
         }
     }
 

@@ -21,7 +21,7 @@ pub use self::cluster_redirect::{prompt_reconnect, record_cluster_command, redir
 pub use self::dedicated_serial::forward_serially_on_dedicated;
 pub use self::guard::run_lock_guard;
 pub use self::lock_help::lock_help_reply;
-pub use self::prerequisites::meet_prerequisite;
+pub use self::prerequisites::{flush_scripts, meet_prerequisite};
 pub use self::sentinel_discovery::{answer_sentinel_discovery, limits_for_discovery};
 pub use self::server::{run_command_introspection, run_deluser, run_info};
 pub use self::stand_ins::{

@@ -48,6 +48,7 @@ impl Connection {
 
     /// Makes `link` the session's dedicated link. It must be idle, and no replies may be pending.
     fn use_dedicated_link(&mut self, link: DedicatedLink, is_relay: bool) {
+        self.client.mark_servers_used();
         let had_big_reply = matches!(&self.backend, Backend::Shared(links) if links.had_big_reply);
         let dedicated = DedicatedBackend::new(link, is_relay, had_big_reply, &self.client, &self.auth);
         self.backend = Backend::Dedicated(Box::new(dedicated));

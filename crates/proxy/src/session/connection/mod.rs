@@ -250,8 +250,7 @@ impl Connection {
 
     /// Switches the session to shared links, and releases its dedicated link if it has one. No replies may be pending.
     pub fn use_shared_links(&mut self) {
-        let mut links = SharedLinks::new(&self.client, self.auth.key());
-        links.mark_master_used();
+        let links = SharedLinks::new(&self.client, self.auth.key());
         if let Backend::Dedicated(dedicated) = std::mem::replace(&mut self.backend, Backend::Shared(links)) {
             dedicated.release(&self.client);
         }

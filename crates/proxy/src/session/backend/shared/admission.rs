@@ -120,7 +120,7 @@ impl<'a> Admission<'a> {
         }
         let link = match self.links.effect_order.link() {
             Some(link) if self.has_pending_replies() => Some(link).filter(|link| link.is_open()).cloned(),
-            _ => self.links.open_lock_link(),
+            _ => self.links.open_lock_link().inspect(|_| self.client.mark_servers_used()),
         };
         Poll::Ready(link.map(|link| {
             let slot = link.cluster_router().map(|_| Slot::for_key(key));

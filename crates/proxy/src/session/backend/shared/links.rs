@@ -16,24 +16,9 @@ use lockgate_upstream::link::{BACKLOG_MAX_BYTES, Link};
 use lockgate_upstream::links::pools::{Lane, LinkPool};
 use lockgate_upstream::links::{LinkAvailability, NoLinkError, ServerLinks};
 
-/// The master that got a client's last command. In a cluster, it stands for all masters.
-#[derive(Clone)]
-pub struct UsedMaster {
-    links: Rc<ServerLinks>,
-    server_changes: u64,
-}
-
-impl UsedMaster {
-    /// Whether the upstream may have lost that command since.
-    pub fn has_changed(&self) -> bool {
-        self.links.is_former() || self.links.server_changes() != self.server_changes
-    }
-}
-
 /// Tracks which of the shared upstream links carries a session's commands.
 pub struct SharedLinks {
     master: Rc<ServerLinks>,
-    pub used_master: Option<UsedMaster>,
     pool: Rc<LinkPool>,
     /// The group of links in use (for data, scripts or locks). It changes only when no replies are pending.
     lane: Lane,
@@ -50,7 +35,6 @@ impl SharedLinks {
         let pool = master.pool(key.clone());
         SharedLinks {
             master,
-            used_master: None,
             pool,
             lane: Lane::Data,
             connecting_link: None,
@@ -76,15 +60,6 @@ impl SharedLinks {
         self.master = worker.links();
         self.pool = self.master.pool(key.clone());
         self.connecting_link = None;
-    }
-
-    #[inline]
-    pub fn mark_master_used(&mut self) {
-        let server_changes = self.master.server_changes();
-        match &mut self.used_master {
-            Some(used) if Rc::ptr_eq(&used.links, &self.master) => used.server_changes = server_changes,
-            used => *used = Some(UsedMaster { links: self.master.clone(), server_changes }),
-        }
     }
 
     /// Lets the next command choose any link. No replies may be pending.
@@ -139,7 +114,6 @@ impl SharedLinks {
         match self.master.shared.pick_open_link(&self.pool.for_lane(Lane::Locks)) {
             LinkAvailability::Open(link) if self.connecting_link.is_none() => {
                 self.lane = Lane::Locks;
-                self.mark_master_used();
                 Some(link)
             }
             _ => None,
@@ -156,7 +130,7 @@ impl SharedLinks {
     ) -> Poll<Result<Result<Rc<Link>, Vec<u8>>, Disconnected>> {
         Poll::Ready(match ready!(self.poll_pool(cx)) {
             Ok(link) => {
-                self.mark_master_used();
+                client.mark_servers_used();
                 Ok(Ok(link))
             }
             Err(NoLinkError::Unavailable(_)) if client.worker.closes_clients_on_outage() => Err(Disconnected),
