@@ -158,7 +158,7 @@ fn is_serving(ping_reply: &[u8]) -> bool {
 }
 
 async fn ping_upstream(router: Rc<Router>) -> bool {
-    let ping = router.service_caller(router.default_db()).call(b"*1\r\n$4\r\nPING\r\n".to_vec());
+    let ping = router.service_caller(router.url_db()).call(b"*1\r\n$4\r\nPING\r\n".to_vec());
     matches!(tokio::time::timeout(READINESS_TIMEOUT, ping).await, Ok(Ok(reply)) if is_serving(&reply))
 }
 

@@ -131,7 +131,7 @@ impl Worker {
     /// Sends one command that writes no key to the master, authenticated as Lockgate itself rather than as a client.
     pub(crate) async fn call_as_service(&self, argv: &[&[u8]]) -> Result<Vec<u8>, CallError> {
         let links = self.links();
-        links.caller(&links.pool(LinkKey::for_service_user(links.default_db()))).call(encoded(argv)).await
+        links.caller(&links.pool(LinkKey::for_service_user(links.url_db()))).call(encoded(argv)).await
     }
 }
 

@@ -62,7 +62,7 @@ fn masters_of(router: &Router) -> impl Iterator<Item = KeyRange> {
 
 /// Returns the slots whose rosters are still needed, or could not be deleted.
 async fn delete_unused(router: &Rc<Router>, slots: &SlotSet) -> SlotSet {
-    let service = &router.service_caller(router.default_db());
+    let service = &router.service_caller(router.url_db());
     let try_delete = async |slot: Slot| {
         let is_done = delete_unused_in(router, service, slot).await.unwrap_or(false);
         (!is_done).then(|| slot.number())

@@ -43,9 +43,9 @@ async fn search(recovery: &RecoveryContext, rules: &ReloadableRules, router: &Rc
         return Ok(());
     }
     let store = recovery.node.store.recovery_store();
-    let mut databases = store.used_databases(&router.service_caller(router.default_db())).await?;
-    databases.retain(|db| *db != router.default_db());
-    for db in [router.default_db()].into_iter().chain(databases) {
+    let mut databases = store.used_databases(&router.service_caller(router.url_db())).await?;
+    databases.retain(|db| *db != router.url_db());
+    for db in [router.url_db()].into_iter().chain(databases) {
         for rule in rules.all().filter(|rule| rule.set_acquires) {
             store.adopt_set_locks(&router.service_caller(db), db, rule.name.as_bytes()).await?;
         }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `family:<db>:<glob>` | when a lock of the family was last taken, in Unix seconds |
 //! | `form:<db>:<glob>` | [`StoredFamily::form_text`]. Format 3 has no such field, and ignores it. |
-//! | `forgotten:<db>:<glob>` | when an operator had the family forgotten, in Unix seconds. Version 0.5.0 ignores it. |
+//! | `forgotten:<db>:<glob>` | when an operator had the family forgotten, in Unix seconds. |
 //! | `script:<sha1>` | the index of the token in `ARGV`, and the kind and number of the lease |
 
 use lockgate_core::decimal::parse_decimal;

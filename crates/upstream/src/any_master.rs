@@ -60,7 +60,7 @@ impl SlowMasters {
         self.0.borrow_mut().push(master.clone());
         let list = self.0.clone();
         tokio::task::spawn_local(async move {
-            let _ = master.call_as_service(master.default_db(), &command_bytes(&[b"PING"])).await;
+            let _ = master.call_as_service(master.url_db(), &command_bytes(&[b"PING"])).await;
             list.borrow_mut().retain(|slow| !Rc::ptr_eq(slow, &master));
         });
     }

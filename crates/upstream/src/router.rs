@@ -119,7 +119,7 @@ impl Router {
     }
 
     /// The database in the upstream's URL, which has Lockgate's own keys. Clients may start in another.
-    pub fn default_db(&self) -> Db {
+    pub fn url_db(&self) -> Db {
         self.context.endpoint.db()
     }
 

@@ -119,7 +119,7 @@ async fn run_in_folder(
     request: Option<(StateName, Operation)>,
     now_ms: u64,
 ) -> Result<Option<Vec<u8>>, Error> {
-    let caller = router.service_caller(router.default_db());
+    let caller = router.service_caller(router.url_db());
     let is_read = matches!(request, Some((_, Operation::Read)));
     let stored = match StoredRecord::read(&caller).await {
         Err(error) if request.is_some() && !is_read => return Err(error.into()),

@@ -4,8 +4,8 @@
 use crate::arguments::is_one_of;
 use crate::commands::catalog::{Catalog, CommandLookup, IndirectKeyAccess};
 use crate::commands::channels::ChannelUsage;
-use crate::commands::command_info::is_lockgate_command;
 use crate::commands::key_refs::KeyPermission;
+use crate::commands::own::is_lockgate_command;
 use crate::rules::user::User;
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::domain::Db;

@@ -2,6 +2,7 @@
 
 use super::key_refs::KeyPermission;
 use super::keys::{BeginSearch, FindKeys, KeySpec};
+use super::own::SENTINEL_COMMAND;
 use super::tips::Tips;
 use lockgate_resp::commands::{KeySpecLayout, LOCK_COMMANDS, LockSpec};
 
@@ -37,14 +38,6 @@ pub(crate) const INHERITED_PERMISSIONS: [(&str, &str); 10] = [
     ("slowlog|get", "lock.graph"),
     ("slowlog|get", "lock.deadlocks"),
 ];
-
-/// Lockgate answers `SENTINEL` itself, but only the discovery subcommands, which reveal nothing except addresses.
-const SENTINEL_COMMAND: &str = "sentinel";
-
-/// Whether Lockgate implements this command itself, rather than the upstream server.
-pub(crate) fn is_lockgate_command(name: &str) -> bool {
-    name.starts_with("lock.") || name == SENTINEL_COMMAND
-}
 
 pub(crate) fn lockgate_commands() -> impl Iterator<Item = CommandInfo> {
     let categories = vec!["slow".to_owned(), "connection".to_owned()];

@@ -1,8 +1,8 @@
 //! Finds the keys of a command and the permissions that they need, using the key specifications from `COMMAND`.
 
-use super::command_info::is_lockgate_command;
 use super::custom_keys::CustomKeyFinder;
 use super::key_refs::{KeyArgs, KeyPermission};
+use super::own::is_lockgate_command;
 use crate::arguments::parse_integer;
 
 /// The `begin` step of a key specification: where the search for keys starts.

@@ -10,5 +10,6 @@ pub(crate) mod custom_keys;
 pub(crate) mod databases;
 pub(crate) mod key_refs;
 pub(crate) mod keys;
+pub(crate) mod own;
 pub(crate) mod reported_keys;
 pub(crate) mod tips;

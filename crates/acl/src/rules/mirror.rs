@@ -8,7 +8,7 @@ use super::selector::Selector;
 use super::user::User;
 use crate::checks::decision::is_unrestricted_user;
 use crate::commands::catalog::{Catalog, IndirectKeyAccess};
-use crate::commands::command_info::is_lockgate_command;
+use crate::commands::own::is_lockgate_command;
 
 /// Allows the commands that Lockgate itself sends on a client's upstream connections. They give scripts no access to data.
 const PROXY_COMMAND_RULES: [&[u8]; 7] =

@@ -86,7 +86,7 @@ impl WatchLinkDriver {
         let run_id = link.server().run_id.clone();
         let WatchLinkUsers { key_tracking, node_messages, event_publisher, probes, .. } = &mut self.users;
         link.send(&[b"CLIENT", b"SETNAME", b"lockgate-watch"], WatchReply::Ignored);
-        key_tracking.on_connected(links.default_db());
+        key_tracking.on_connected(links.url_db());
         event_publisher.on_connected();
         node_messages.on_connected();
         probes.on_connected(&mut link, run_id);

@@ -43,7 +43,7 @@ pub async fn watch_quorum_masters(settings: &LockSettings, store: &Store, queues
         is_rule_key: &|name| settings.lock_keys.matches(name),
         max_owner_bytes: &|| settings.live.owner_bytes_max(),
     };
-    let review = store.guard_review().run(|db| router.service_caller(db), router.default_db(), lock_keys);
+    let review = store.guard_review().run(|db| router.service_caller(db), router.url_db(), lock_keys);
     join(join_all(links), review).await;
 }
 

@@ -118,13 +118,13 @@ impl UpstreamHealth {
         if let Some(reason) = self.recovery.guard.hidden_failovers() {
             return Some(reason);
         }
-        let caller = router.service_caller(router.default_db());
+        let caller = router.service_caller(router.url_db());
         let test = SelfTest::new(&self.node.store);
         if !Store::has_single_master(&caller) {
             return None;
         }
         let slots: Vec<_> = router.lock_masters().iter().map(|master| master.keys.first_slot()).collect();
-        let key = |slot| LockKey::new(router.default_db(), &companion::test_lock_name("ready", slot));
+        let key = |slot| LockKey::new(router.url_db(), &companion::test_lock_name("ready", slot));
         let keys: Vec<LockKey> = slots.into_iter().map(key).collect();
         if keys.is_empty() {
             return Some("no master is known".to_owned());

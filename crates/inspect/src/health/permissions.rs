@@ -93,7 +93,7 @@ async fn probe_masters(
     let mut masters: Vec<_> =
         router.lock_masters().into_iter().map(|master| (master.links, master.keys.first_slot())).collect();
     masters.extend(router.masters().into_iter().skip(1).map(|links| (links, None)));
-    let db = router.default_db();
+    let db = router.url_db();
     let probes = masters.into_iter().map(async |(links, slot)| {
         let probe = PermissionProbe::new(is_required, db, slot);
         timeout(PROBE_TIMEOUT, probe_master(&links, &LinkKey::for_service_user(db), &probe)).await

@@ -221,14 +221,14 @@ impl LockDirectory {
 
     /// Finds out, once, whether `LOCK.*` locks were granted before this node grants its first.
     pub async fn check_for_earlier_locks(&self, router: &Rc<Router>) {
-        let service = router.service_caller(router.default_db());
+        let service = router.service_caller(router.url_db());
         if self.unlisted.inherited_until().is_some() || !Store::has_single_master(&service) {
             return;
         }
         let first_slots: Vec<_> = router.lock_masters().iter().map(|master| master.keys.first_slot()).collect();
         match has_issued_fences(
             self.node.store.key_layout(),
-            router.default_db(),
+            router.url_db(),
             |db| router.service_caller(db),
             &first_slots,
         )

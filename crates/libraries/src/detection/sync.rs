@@ -39,7 +39,7 @@ impl DetectionSync<'_> {
                 table.sync_requested.notified().await;
                 continue;
             }
-            let outcome = self.sync(&router.service_caller(router.default_db())).await;
+            let outcome = self.sync(&router.service_caller(router.url_db())).await;
             let refusal = outcome.as_ref().err().filter(|error| error.is_permanent_refusal());
             table.set_storage_refusal(refusal.map(StoreError::to_string));
             table.needs_read.fetch_or(outcome.is_err(), Ordering::Relaxed);

@@ -113,7 +113,7 @@ impl Leadership {
 
     async fn set_leader_lease(&self, router: &Rc<Router>, lease_ms: u64) -> Result<bool, StoreError> {
         let me = self.node.membership.local_node();
-        let service = router.service_caller(router.default_db());
+        let service = router.service_caller(router.url_db());
         self.node
             .store
             .coordination_store()

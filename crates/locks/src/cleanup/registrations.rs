@@ -135,12 +135,8 @@ impl DeadNodeCleanup {
         unanswered: &mut UnansweredQueues,
     ) -> Result<u64, StoreError> {
         let mut removed = 0;
-        for db in self
-            .node
-            .store
-            .coordination_store()
-            .non_empty_databases(&router.service_caller(router.default_db()))
-            .await?
+        for db in
+            self.node.store.coordination_store().non_empty_databases(&router.service_caller(router.url_db())).await?
         {
             let service = router.service_caller(db);
             let mut cursor = b"0".to_vec();

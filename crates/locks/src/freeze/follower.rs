@@ -40,7 +40,7 @@ impl FreezeFollower<'_> {
                 () = self.node.clock.sleep_ms(pause_ms, None), if has_failed || gets_no_messages || !active.is_empty() => {}
             }
             before_sync().await;
-            let outcome = self.node.store.freeze_store().sync(&router.service_caller(router.default_db())).await;
+            let outcome = self.node.store.freeze_store().sync(&router.service_caller(router.url_db())).await;
             let before = std::mem::replace(&mut active, freezes.active());
             if before.iter().any(|freeze| !active.contains(freeze)) {
                 self.wait_queues

@@ -14,8 +14,8 @@ use lockgate_node::peers::response::EndedGrant;
 use lockgate_telemetry::events::EventClient;
 
 use super::lifecycle::Holds;
-use super::notices::MESSAGE_DELAY_MAX_MS;
 use super::record::HoldRecord;
+use super::record::MESSAGE_DELAY_MAX_MS;
 use crate::events::{EndCause, Ended, HoldChange};
 use crate::value::parse_fence;
 

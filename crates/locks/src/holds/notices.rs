@@ -13,8 +13,6 @@ const QUEUED_BYTES_MAX: usize = 8 << 20;
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Besides the name of the key.
 const NOTICE_BYTES: usize = 80;
-/// How long a message about a hold is assumed to travel at most. A node waits as long for a response.
-pub(super) const MESSAGE_DELAY_MAX_MS: u64 = lockgate_node::peers::RPC_TIMEOUT.as_millis() as u64;
 
 #[derive(Debug, Default)]
 struct Queue {

@@ -9,6 +9,9 @@ use lockgate_telemetry::events::EventClient;
 
 use crate::events::FamilyTag;
 
+/// How long a message about a hold is assumed to travel at most. A node waits as long for a response.
+pub(super) const MESSAGE_DELAY_MAX_MS: u64 = lockgate_node::peers::RPC_TIMEOUT.as_millis() as u64;
+
 /// A node counts a lease from the reply, so by its clock the lease ends later than on the upstream: usually by less than this.
 pub const LEASE_END_LAG_MS: u64 = 50;
 /// The same lag on a busy machine or a slow network, which is when holders overrun their leases.

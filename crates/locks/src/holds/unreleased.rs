@@ -4,8 +4,7 @@
 use lockgate_core::domain::{KeyHashMap, MonotonicTime};
 use lockgate_node::hold_id::HoldId;
 
-use super::notices::MESSAGE_DELAY_MAX_MS;
-use super::record::HoldRecord;
+use super::record::{HoldRecord, MESSAGE_DELAY_MAX_MS};
 use crate::events::{FamilyTag, SILENT_END_INTERVAL_MS};
 
 /// It is longer than another node takes to send its notices.

@@ -14,6 +14,7 @@ mod roster;
 mod rpc;
 mod short_message;
 pub mod signing;
+mod size;
 mod wire;
 
 pub use configure::PeerConfigSync;
@@ -30,4 +31,5 @@ pub use roster::{NodeMessageAction, run_name};
 pub use rpc::{PeerRpc, PeerRpcHandler, RPC_TIMEOUT, RpcOrigin, RpcResponses};
 pub use short_message::ShortMessage;
 pub use signing::SigningKey;
-pub use wire::{RPC_RESPONSE_BYTES_MAX, RpcMessage, take_up_to_bytes};
+pub use size::{RPC_RESPONSE_BYTES_MAX, take_up_to_bytes};
+pub use wire::RpcMessage;

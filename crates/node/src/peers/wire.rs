@@ -6,22 +6,6 @@ use lockgate_resp::protocol::args::args;
 use super::field::{RpcArgs, encode_number, encode_resp_array, parse_number};
 use super::request::RpcRequest;
 
-/// Limit on the total size of the keys, owners and META in one RPC response.
-pub const RPC_RESPONSE_BYTES_MAX: usize = 1 << 20;
-
-/// The longest prefix of `items` whose sizes add up to at most `bytes_max`.
-pub fn take_up_to_bytes<T>(
-    items: impl IntoIterator<Item = T>,
-    bytes_max: usize,
-    size: impl Fn(&T) -> usize,
-) -> impl Iterator<Item = T> {
-    let mut bytes = 0;
-    items.into_iter().take_while(move |item| {
-        bytes += size(item);
-        bytes <= bytes_max
-    })
-}
-
 impl RpcRequest {
     pub fn encode(&self, id: u64) -> Vec<u8> {
         let (method, key, args) = self.to_wire();

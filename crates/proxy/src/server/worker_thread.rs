@@ -214,7 +214,7 @@ fn spawn_directory_follower(shared: Arc<SharedState>) {
 /// Starts the background tasks that check the masters' health, post events to the webhook and follow failovers.
 fn spawn_upstream_monitors(shared: &Arc<SharedState>, router: &Rc<Router>) {
     if router.is_quorum() {
-        let (state, db, caller) = (shared.clone(), router.default_db(), router.service_caller(router.default_db()));
+        let (state, db, caller) = (shared.clone(), router.url_db(), router.service_caller(router.url_db()));
         let endpoints = std::iter::once(shared.topology.endpoint()).chain(shared.topology.other_masters());
         let addresses: Vec<String> = endpoints.map(|endpoint| endpoint.address.to_string()).collect();
         spawn_restart_on_panic("checking the quorum's votes", async move || {

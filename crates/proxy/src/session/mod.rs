@@ -24,7 +24,7 @@ use std::task::{Context, Poll};
 
 pub(crate) use self::auth::ClientCertificate;
 use self::auth::{
-    SessionAuth, check_auth_required, enforce_protected_mode, switch_to_dedicated_link, sync_upstream_identity,
+    SessionAuth, check_auth_required, enforce_protected_mode, start_relay_session, switch_to_dedicated_link,
 };
 use self::backend::{Backend, CallOrder, DedicatedBackend, SharedLinks};
 use self::client::{Client, ClientInput, ClientOutput};
@@ -262,19 +262,4 @@ fn check_connection_open(conn: &mut Connection) -> Result<(), Disconnected> {
         conn.info().reset_idle_timer();
     }
     Ok(())
-}
-
-/// Opens the upstream link of a session in relay mode. On failure, reports the error and disconnects.
-async fn start_relay_session(conn: &mut Connection) -> Result<(), Disconnected> {
-    let connect = async {
-        sync_upstream_identity(conn).await?;
-        // A cluster's link stands for links to all masters, which have to know whether the client may use them without a password.
-        if conn.worker().links().cluster().is_some() {
-            check_auth_required(conn).await?;
-        }
-        conn.open_relay_link().await
-    };
-    let Err(error) = connect.await else { return Ok(()) };
-    conn.report_error(error).await?;
-    conn.close().await
 }

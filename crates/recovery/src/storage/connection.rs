@@ -81,7 +81,7 @@ impl MasterConnection {
             })?;
         Ok(MasterConnection {
             link: WatchLink::new(connected),
-            selected_db: links.default_db(),
+            selected_db: links.url_db(),
             roster_keys: companion::roster_keys(first_slot),
             roster_lifetime_ms: None,
             is_importer: false,

@@ -48,7 +48,7 @@ impl ServerLinks {
         let patience = self.server_health().adaptive_timeout(timing.attempt_interval);
         let is_slow = patience >= timing.check_interval;
         if (is_discovered || (is_slow && !has_peers)) && self.is_available() {
-            let ping = self.call_as_service(self.default_db(), &command_bytes(&[b"PING"]));
+            let ping = self.call_as_service(self.url_db(), &command_bytes(&[b"PING"]));
             if matches!(timeout(patience, ping).await, Ok(Ok(_))) {
                 return;
             }

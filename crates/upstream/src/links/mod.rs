@@ -230,7 +230,7 @@ impl ServerLinks {
         if let Some(cluster) = self.cluster() {
             cluster.wait_for_slot_map().await;
         }
-        let call = |args: &[&[u8]]| self.call_as_service(self.default_db(), &command_bytes(args));
+        let call = |args: &[&[u8]]| self.call_as_service(self.url_db(), &command_bytes(args));
         loop {
             match UpstreamInfo::fetch(call, self.connector.context.on_upstream_info.as_deref()).await {
                 Ok(Some(upstream_info)) => {
@@ -275,7 +275,7 @@ impl ServerLinks {
     }
 
     /// The database in the upstream's URL, which has Lockgate's own keys. Clients may start in another.
-    pub fn default_db(&self) -> Db {
+    pub fn url_db(&self) -> Db {
         self.connector.endpoint.db()
     }
 

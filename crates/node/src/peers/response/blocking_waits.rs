@@ -10,7 +10,7 @@ use crate::peers::holds::{
     HOLDS_PER_REQUEST_MAX, decode_holder, decode_lock_key, decode_next_number, encode_hold, encode_holder,
     encode_lock_key,
 };
-use crate::peers::wire::{RPC_RESPONSE_BYTES_MAX, take_up_to_bytes};
+use crate::peers::size::{RPC_RESPONSE_BYTES_MAX, take_up_to_bytes};
 
 /// Limit on the total size of the key names and holder names in one RPC request.
 const REQUEST_BYTES_MAX: usize = 256 << 10;

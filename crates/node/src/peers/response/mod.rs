@@ -14,7 +14,7 @@ use lockgate_core::domain::{LockKey, PriorityLevel};
 use lockgate_core::locks::rank::WaiterRank;
 
 use super::field::{Args, Field, Numbers, OrEmpty, Rows, RpcArgs, encode_number, parse_number, records};
-use super::wire::RPC_RESPONSE_BYTES_MAX;
+use super::size::RPC_RESPONSE_BYTES_MAX;
 
 /// Goes before the database in a row that counts a key's standbys. A node that knows no standbys skips such a row.
 const STANDBYS_TAG: &[u8] = b"standbys:";

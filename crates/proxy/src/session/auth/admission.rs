@@ -79,6 +79,21 @@ pub async fn forward_stateless_with(
     Ok(())
 }
 
+/// Opens the upstream link of a session in relay mode. On failure, reports the error and disconnects.
+pub async fn start_relay_session(conn: &mut Connection) -> Result<(), Disconnected> {
+    let connect = async {
+        sync_upstream_identity(conn).await?;
+        // A cluster's link stands for links to all masters, which have to know whether the client may use them without a password.
+        if conn.worker().links().cluster().is_some() {
+            check_auth_required(conn).await?;
+        }
+        conn.open_relay_link().await
+    };
+    let Err(error) = connect.await else { return Ok(()) };
+    conn.report_error(error).await?;
+    conn.close().await
+}
+
 /// Moves the session to a dedicated link, for example so that a slow reader does not delay a shared link. If no link is available, waits
 /// for the client to read its output.
 pub async fn switch_to_dedicated_link(conn: &mut Connection, reason: DedicatedReason) -> SerialResult {

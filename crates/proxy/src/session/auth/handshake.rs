@@ -1,11 +1,11 @@
 //! `HELLO`, `AUTH`, `SELECT` and `RESET`, which set a session's identity, database and protocol once the upstream has validated them.
 
-use super::admission::{check_auth_required, forward_stateless};
+use super::admission::{check_auth_required, forward_stateless, start_relay_session};
 use super::parse::{HelloCommand, auth_credentials, parse_db_number, replace_hello_client_id};
 use super::{SessionAuth, UNAUTHENTICATED_LINK_KEY, initial_link_key};
 use crate::session::backend::SessionChange;
 use crate::session::commands::queue_local_command;
-use crate::session::{Connection, SerialError, SerialResult, start_relay_session};
+use crate::session::{Connection, SerialError, SerialResult};
 use crate::wire::{build_frame, encoded, is_error};
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;

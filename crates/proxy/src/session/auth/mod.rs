@@ -17,8 +17,8 @@ use std::time::Instant;
 
 use self::account::{ClientAccount, client_info_line};
 pub use self::admission::{
-    check_auth_required, forward_stateless, forward_stateless_with, skips_auth_check, switch_to_dedicated_link,
-    sync_upstream_identity,
+    check_auth_required, forward_stateless, forward_stateless_with, skips_auth_check, start_relay_session,
+    switch_to_dedicated_link,
 };
 pub use self::handshake::{forward_on_separate_link, local_hello_reply, run_auth, run_hello, run_reset, run_select};
 pub use self::login::{AccountOutcome, handle_account_command};

@@ -43,7 +43,7 @@ fn reserve_link(conn: &mut Connection, is_reserved: bool) {
 
 async fn wait_as_service(conn: &Connection, command: &[u8]) -> SerialResult<Vec<u8>> {
     let router = conn.worker().router.clone();
-    let key = LinkKey::for_service_user(router.default_db());
+    let key = LinkKey::for_service_user(router.url_db());
     let (links, mut link) = conn.while_connected(router.take_dedicated_link_to(Router::master, &key)).await??;
     let wait = async {
         let written = link.request(&encoded(&SET_MARKER)).await?;

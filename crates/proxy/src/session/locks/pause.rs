@@ -75,7 +75,7 @@ async fn wait_for_end_or_denial(conn: &mut Connection, command: &[u8]) -> Serial
 fn probe_client_pause_end(worker: &Worker, pause_count: u64) {
     let (links, shared) = (worker.links(), worker.shared.clone());
     tokio::task::spawn_local(async move {
-        let Ok(mut link) = links.try_take_dedicated(&LinkKey::for_service_user(links.default_db())).await else {
+        let Ok(mut link) = links.try_take_dedicated(&LinkKey::for_service_user(links.url_db())).await else {
             return;
         };
         if link.request(NOOP_WRITE).await.is_ok_and(|reply| reply.starts_with(b":")) {
