@@ -100,6 +100,8 @@ lint: ## rustfmt, clippy and rustdoc, warnings as errors; the usual linters and 
 	@scripts/lint-workflows.sh
 	@python3 -B scripts/check_structure_test.py --quiet
 	@scripts/check_structure.py
+	@python3 -B scripts/check_bindings_test.py --quiet
+	@scripts/check_bindings.py
 	@scripts/check_versions.py >/dev/null
 	@python3 -B scripts/check_versions_test.py --quiet
 	$(CARGO) fmt --all --check

@@ -66,7 +66,8 @@ fn shipped_users() -> Users {
 #[test]
 fn an_acl_check_does_not_allocate() {
     let users = shipped_users();
-    let (user, catalog) = (users.get(b"app").expect("there"), users.catalog());
+    let user = users.get(b"app").expect("there");
+    let catalog = users.catalog();
     for line in COMMON_COMMANDS {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let before = ALLOCATED.get();

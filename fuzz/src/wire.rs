@@ -16,7 +16,10 @@ fn split_chunk_len(data: &[u8]) -> Option<(usize, &[u8])> {
 /// Returns all request frames of a stream with their offsets, and whether scanning ended with an error.
 fn frames(stream: &[u8], chunk_len: usize, is_unauthenticated: bool) -> (Vec<(usize, RequestFrame)>, bool) {
     let limits = RequestLimits { args_max: 1 << 20, bulk_max_bytes: 512 << 20, is_unauthenticated };
-    let (mut scanner, mut found, mut from, mut received) = (RequestScanner::new(), Vec::new(), 0, 0);
+    let mut scanner = RequestScanner::new();
+    let mut found = Vec::new();
+    let mut from = 0;
+    let mut received = 0;
     while received < stream.len() {
         received = (received + chunk_len).min(stream.len());
         loop {
@@ -57,7 +60,9 @@ pub fn requests(data: &[u8]) {
 
 /// Returns the end offsets of all replies, and whether scanning ended with an error.
 fn reply_ends(stream: &[u8], chunk_len: usize) -> (Vec<usize>, bool) {
-    let (mut scanner, mut ends, mut at) = (ReplyScanner::new(), Vec::new(), 0);
+    let mut scanner = ReplyScanner::new();
+    let mut ends = Vec::new();
+    let mut at = 0;
     while at < stream.len() {
         let until = (at + chunk_len).min(stream.len());
         while at < until {

@@ -52,7 +52,8 @@ pub(super) async fn stream_lock_events(
     let (subscribed_tx, subscribed_rx) = oneshot::channel();
     let job: AdminThreadTask = Box::new(move |router| {
         Box::pin(async move {
-            let (_permit, mut subscriptions) = (permit, subscriptions);
+            let _permit = permit;
+            let mut subscriptions = subscriptions;
             let links = router.master();
             let link = tokio::time::timeout(SUBSCRIBE_TIMEOUT, subscribe_to_events(&links)).await;
             let link = link.unwrap_or_else(|_| Err(anyhow!("timed out")));

@@ -38,8 +38,11 @@ pub(super) struct ListLocksParams {
 pub(super) async fn list_locks(State(admin): State<SharedState>, Query(query): Query<ListLocksParams>) -> ApiResult {
     let count = query.count.unwrap_or(DEFAULT_PAGE_SIZE).min(MAX_PAGE_SIZE);
     let options = [("MATCH", query.glob), ("OWNER", query.owner), ("COUNT", Some(count.to_string()))];
-    let (mut cursor, mut locks) = (query.cursor.unwrap_or_else(|| "0".to_owned()), Vec::new());
-    let (started_at, skips_scan, mut gaps) = (Instant::now(), query.scan == Some(false), Vec::new());
+    let mut cursor = query.cursor.unwrap_or_else(|| "0".to_owned());
+    let mut locks = Vec::new();
+    let started_at = Instant::now();
+    let skips_scan = query.scan == Some(false);
+    let mut gaps = Vec::new();
     for _ in 0..MAX_SCANS_PER_PAGE {
         let mut args = vec![b"LOCK.LIST", cursor.as_bytes()];
         for (name, value) in &options {

@@ -78,7 +78,8 @@ pub(super) async fn serve_metrics(
     State(admin): State<SharedState>,
     headers: HeaderMap,
 ) -> ApiResult<impl IntoResponse> {
-    let (handle, lock_service) = (&admin.proxy, admin.proxy.lock_service());
+    let handle = &admin.proxy;
+    let lock_service = admin.proxy.lock_service();
     let health = lock_service.upstream_health();
     health.refresh_quorum_votes().await;
     let health_report = health.upstream_report();
@@ -96,7 +97,8 @@ pub(super) async fn serve_metrics(
         servers: health.health_by_server(&health_report).into_iter().map(|(server, _)| server).collect(),
         health_report,
     };
-    let (mut registry, mut body) = (Registry::with_prefix("lockgate"), String::new());
+    let mut registry = Registry::with_prefix("lockgate");
+    let mut body = String::new();
     registry.register_collector(Box::new(snapshot));
     text::encode(&mut body, &registry)
         .map_err(|_| api_error(StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics"))?;
@@ -131,7 +133,8 @@ fn to_prometheus_text(openmetrics: &str) -> String {
 
 impl Collector for MetricsSnapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (stats, encoder) = (&self.lock_metrics, &mut encoder);
+        let stats = &self.lock_metrics;
+        let encoder = &mut encoder;
         for (name, help, value) in [
             ("lock_requests", "Lock requests", stats.requests),
             ("locks_expired", "Holds whose lease ended without a release", stats.expired_leases),
@@ -179,7 +182,8 @@ impl Collector for MetricsSnapshot {
         self.encode_recovery(encoder)?;
         self.encode_fair(encoder)?;
         self.encode_profile(encoder)?;
-        let (shadow, taken) = (stats.shadow_estimates.named_counts(), &self.dedicated_links_by_reason);
+        let shadow = stats.shadow_estimates.named_counts();
+        let taken = &self.dedicated_links_by_reason;
         for (name, help, label, counts) in [
             ("lock_results", "Lock requests by result", "result", &stats.requests_by_outcome[..]),
             ("lock_group_grants", "New shared and counted holds", "mode", &stats.group_grants_by_mode),

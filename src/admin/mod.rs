@@ -84,8 +84,10 @@ pub fn start_admin_server(
         [&config.admin_token, &config.terraform.token].map(|token| token.as_ref().map(|token| token.0.clone()));
     let upstream_password = config.upstream.password().cloned();
     let auth = AdminAuth { listens_on_loopback: address.ip().is_loopback(), token, upstream_password, terraform_token };
-    let (is_benchmark_enabled, terraform_states) = (config.admin_benchmark, StateStore::from_config(&config.terraform));
-    let ((stop, stopped), (task_sender, job_rx)) = (oneshot::channel(), mpsc::unbounded_channel());
+    let is_benchmark_enabled = config.admin_benchmark;
+    let terraform_states = StateStore::from_config(&config.terraform);
+    let (stop, stopped) = oneshot::channel();
+    let (task_sender, job_rx) = mpsc::unbounded_channel();
     let admin = Arc::new(AdminState {
         proxy,
         task_sender,
@@ -110,7 +112,8 @@ fn run_admin_thread(
 ) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     LocalSet::new().block_on(&runtime, async move {
-        let (listener, router) = (tokio::net::TcpListener::from_std(listener)?, admin.proxy.new_upstream_router());
+        let listener = tokio::net::TcpListener::from_std(listener)?;
+let router = admin.proxy.new_upstream_router();
         if let Some(store) = admin.terraform_states.clone() {
             tokio::task::spawn_local(store.sync_periodically(router.clone(), admin.proxy.lock_service().clone()));
         }

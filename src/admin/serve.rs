@@ -46,7 +46,8 @@ pub(super) async fn serve_http_connections(listener: TcpListener, routes: Routes
         let _ = stream.set_nodelay(true).and_then(|()| enable_tcp_keepalive(&stream, DEAD_PEER_TIMEOUT));
         let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes.clone()));
         tokio::task::spawn_local(async move {
-            let (_permit, client) = (permit, client);
+            let _permit = permit;
+            let client = client;
             // Connection errors are caused by the client, so they are not logged.
             let _ = CONNECTION.scope((client.id, peer), connection).await;
         });

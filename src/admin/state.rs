@@ -58,7 +58,8 @@ impl AdminState {
         let mut command = LockCommand::parse(args).map_err(|error| lock_error_to_http(&error.to_string()))?;
         // The admin server locks only for Terraform, which can neither renew a lease nor learn that it was shortened, and for its benchmark.
         command.exempt_from_lease_limits();
-        let (db, by) = (db.unwrap_or_else(|| self.proxy.default_db()), current_client());
+        let db = db.unwrap_or_else(|| self.proxy.default_db());
+        let by = current_client();
         let lock_service = self.proxy.lock_service().clone();
         let run = async move |router: Rc<Router>| run_as_service(lock_service, &router, db, by, command).await;
         match self.run_on_admin_thread(run).await {
@@ -147,7 +148,8 @@ impl AdminState {
 
 /// The identity of the current HTTP connection for events, the audit log and lock rules.
 fn current_client() -> EventClient {
-    let ((id, address), name) = (CONNECTION.get(), CLIENT_NAME.try_get().unwrap_or_default());
+    let (id, address) = CONNECTION.get();
+    let name = CLIENT_NAME.try_get().unwrap_or_default();
     let client = EventClient::new(id, b"(admin)");
     EventClient { label: ClientLabel::new(address.to_string().as_bytes(), &name, &client.user), ..client }
 }

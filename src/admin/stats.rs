@@ -22,7 +22,8 @@ const WAITERS_SHOWN_PER_QUEUE: &[u8] = b"6";
 /// Totals over all Lockgate nodes.
 pub(super) async fn cluster_status(State(admin): State<SharedState>) -> ApiResult {
     let reply = admin.run_lock_command(None, &[b"LOCK.NODES"]).await?;
-    let (nodes, lock_service) = (reply.as_array().map_or(&[][..], Vec::as_slice), admin.proxy.lock_service());
+    let nodes = reply.as_array().map_or(&[][..], Vec::as_slice);
+    let lock_service = admin.proxy.lock_service();
     let report = lock_service.upstream_health().health_report();
     let sum = |field: &str| nodes.iter().filter_map(|node| node[field].as_u64()).sum::<u64>();
     // The nodes report their standbys among their waiters.
@@ -102,7 +103,8 @@ pub(super) async fn list_wait_queues(
 
 /// Responds with the number of clients, and of upstream connections that are dedicated to one client.
 pub(super) async fn pool_stats(State(admin): State<SharedState>) -> Json<Value> {
-    let (handle, taken) = (&admin.proxy, Value::from_iter(admin.proxy.dedicated_link_counts()));
+    let handle = &admin.proxy;
+    let taken = Value::from_iter(admin.proxy.dedicated_link_counts());
     Json(
         json!({ "clients": handle.client_count(), "own_links": handle.dedicated_links_in_use(), "own_links_taken": taken }),
     )

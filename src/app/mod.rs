@@ -176,7 +176,8 @@ fn prepare_upstream(config: &Config) -> Result<(Option<EmbeddedUpstream>, Master
         Upstream::Cluster(seeds) => Ok((None, MasterSource::Cluster(seeds.clone()))),
         Upstream::Embedded => {
             let connections_max = file_limit::max_upstream_links(config);
-            let (data_dir, syncs_each_write) = (config.data_dir.clone(), config.failover.strict);
+            let data_dir = config.data_dir.clone();
+            let syncs_each_write = config.failover.strict;
             let embedded = embedded::start(&EmbeddedOptions { data_dir, connections_max, syncs_each_write })?;
             let endpoint = embedded.endpoint();
             Ok((Some(embedded), MasterSource::Single(endpoint)))

@@ -140,7 +140,8 @@ pub(super) fn receive_listening_sockets(
     }
     check_peer_uid(&old_process_socket, false)?;
     set_socket_timeout(&old_process_socket, Timeout::Recv, Some(SOCKET_HANDOFF_TIMEOUT))?;
-    let (mut old_node_id, mut sockets) = (String::new(), Vec::new());
+    let mut old_node_id = String::new();
+    let mut sockets = Vec::new();
     loop {
         let (payload, fd) = receive_with_fd(&old_process_socket)?;
         match (payload.as_slice(), fd) {

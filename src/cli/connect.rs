@@ -53,11 +53,14 @@ pub(super) fn ask_any_node<T: Send + 'static>(
     nodes: &[ServerTarget],
     ask: impl Fn(&ServerTarget) -> anyhow::Result<T> + Send + Sync + 'static,
 ) -> anyhow::Result<T> {
-    let (ask, (sender, answers)) = (Arc::new(ask), mpsc::channel());
-    let (mut unasked, mut failures) = (nodes.iter().cloned(), Vec::new());
+    let ask = Arc::new(ask);
+    let (sender, answers) = mpsc::channel();
+    let mut unasked = nodes.iter().cloned();
+    let mut failures = Vec::new();
     while failures.len() < nodes.len() {
         if let Some(node) = unasked.next() {
-            let (ask, sender) = (ask.clone(), sender.clone());
+            let ask = ask.clone();
+            let sender = sender.clone();
             std::thread::Builder::new().spawn(move || drop(sender.send(ask(&node))))?;
         }
         match answers.recv_timeout(STAGGER) {

@@ -131,7 +131,8 @@ impl DirectConnection {
             .map(Vec::as_slice)
             .flat_map(|key| [vec![b"GETRANGE", key, b"0", end.as_bytes()], vec![b"PTTL", key]]);
         let replies = self.pipeline(&reads.collect::<Vec<Vec<&[u8]>>>())?;
-        let (mut strings, mut denied_keys) = (Vec::new(), Vec::new());
+        let mut strings = Vec::new();
+        let mut denied_keys = Vec::new();
         for (key, replies) in keys.iter().zip(replies.as_chunks::<2>().0) {
             if let Some(error) = replies.iter().find_map(error_text) {
                 match ErrorKind::from_line(error.as_bytes()) {

@@ -33,7 +33,8 @@ impl FreezeRow {
             ["match", "reason", "user"].map(|name| map_bytes(freeze, name).unwrap_or_default());
         let queues = map_items(freeze, "queues").iter().filter_map(|queue| {
             let is_held = map_u64(queue, "held") == Some(1);
-            let (waiters, standbys) = (map_u64(queue, "waiters")?, map_u64(queue, "standbys").unwrap_or(0));
+            let waiters = map_u64(queue, "waiters")?;
+            let standbys = map_u64(queue, "standbys").unwrap_or(0);
             Some(FrozenQueue { key: map_bytes(queue, "key")?, waiters, standbys, is_held })
         });
         FreezeRow {

@@ -69,7 +69,8 @@ impl UpstreamState {
         let UpstreamState { address, status, server, .. } = self;
         match self.unreachable_ms {
             Some(ms) => {
-                let (since, duration) = (format_utc(now_ms.saturating_sub(ms)), format_duration_ms(ms));
+                let since = format_utc(now_ms.saturating_sub(ms));
+                let duration = format_duration_ms(ms);
                 format!("{address} is unreachable since {since} ({duration})")
             }
             None if server.is_empty() => format!("{address} is {status}"),

@@ -69,7 +69,8 @@ impl LockScan {
     ) -> Result<bool, E> {
         let deadline = Instant::now() + self.time_limit;
         let Some(second_page) = read_page(FIRST_CURSOR, locks)? else { return Ok(true) };
-        let (known_count, must_finish) = (locks.len(), std::mem::take(&mut self.has_later_locks));
+        let known_count = locks.len();
+        let must_finish = std::mem::take(&mut self.has_later_locks);
         let mut is_resumed = self.resume_at.is_some();
         let mut cursor = self.resume_at.take().unwrap_or_else(|| second_page.clone());
         while locks.len() < locks_max {
@@ -100,7 +101,8 @@ mod tests {
 
     /// Scans `pages`, and returns the locks, whether they are complete, and how many pages were read.
     fn run(scan: &mut LockScan, pages: &[&str]) -> (String, bool, usize) {
-        let (mut locks, mut read_count) = (Vec::new(), 0);
+        let mut locks = Vec::new();
+        let mut read_count = 0;
         let is_complete = scan.run(&mut locks, 10, |cursor, locks| {
             let at = usize::from(cursor[0] - b'0');
             read_count += 1;
@@ -112,14 +114,16 @@ mod tests {
 
     #[test]
     fn successive_scans_cover_a_keyspace_of_data() {
-        let (mut scan, pages) = (LockScan::while_finding(Duration::ZERO), ["ab", "", "", ""]);
+        let mut scan = LockScan::while_finding(Duration::ZERO);
+        let pages = ["ab", "", "", ""];
         let results: Vec<_> = (0..4).map(|_| run(&mut scan, &pages)).collect();
         assert_eq!(results, [false, false, true, true].map(|is_complete| ("ab".to_owned(), is_complete, 2)));
     }
 
     #[test]
     fn a_lock_on_a_later_page_stays_in_the_list() {
-        let (mut scan, pages) = (LockScan::while_finding(Duration::ZERO), ["a", "", "b", "", "c"]);
+        let mut scan = LockScan::while_finding(Duration::ZERO);
+        let pages = ["a", "", "b", "", "c"];
         assert_eq!(run(&mut scan, &pages), ("a".to_owned(), false, 2));
         assert_eq!(run(&mut scan, &pages), ("abc".to_owned(), true, 6));
         assert_eq!(run(&mut scan, &pages), ("abc".to_owned(), true, 5));

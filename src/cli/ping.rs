@@ -158,7 +158,9 @@ async fn check_quorum_reachable(masters: &[Endpoint], connector: &Connector, tim
             unusable => return unusable,
         }
     }
-    let (replies, total, reason) = (masters.len() - unreachable.len(), masters.len(), unreachable.join("; "));
+    let replies = masters.len() - unreachable.len();
+    let total = masters.len();
+    let reason = unreachable.join("; ");
     if replies * 2 > total {
         return UpstreamCheck::Passed;
     }

@@ -27,7 +27,10 @@ pub(super) fn now_ms() -> u64 {
 
 /// Formats a duration with at most two units, such as `1m01s`.
 pub(super) fn format_duration_ms(ms: u64) -> String {
-    let (s, m, h, d) = (ms / 1000, ms / 60_000, ms / 3_600_000, ms / 86_400_000);
+    let s = ms / 1000;
+    let m = ms / 60_000;
+    let h = ms / 3_600_000;
+    let d = ms / 86_400_000;
     match ms {
         0..1000 => format!("{ms}ms"),
         1000..10_000 => format!("{}.{}s", s, ms % 1000 / 100),

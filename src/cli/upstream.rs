@@ -70,7 +70,8 @@ impl MasterConnections {
 
     /// A lock store that knows what the masters lack.
     pub(super) fn lock_store(&self, is_cluster: bool) -> anyhow::Result<Store> {
-        let (store, key) = (new_lock_store(is_cluster), companion::test_lock_name("probe", None));
+        let store = new_lock_store(is_cluster);
+        let key = companion::test_lock_name("probe", None);
         let needed = [Capability::ScriptTime].into_iter().chain((!is_cluster).then_some(Capability::CrossSlotScripts));
         for capability in needed {
             self.master_for_key(&key).probe(store.capabilities(), capability, &key)?;
@@ -94,7 +95,8 @@ pub(super) fn new_lock_store(is_cluster: bool) -> Store {
 /// Fetches the slot map of the cluster that most of the seed nodes belong to.
 pub(super) fn fetch_slot_map(seeds: &ClusterSeeds, tls: &UpstreamTls, timeout: Duration) -> anyhow::Result<SlotMap> {
     let mut identity = ClusterSelector::new(&seeds.addresses);
-    let (mut views, mut errors) = (Vec::new(), Vec::new());
+    let mut views = Vec::new();
+    let mut errors = Vec::new();
     for address in &seeds.addresses {
         if !identity.needs_more_views(&views) {
             break;

@@ -109,7 +109,8 @@ impl Filter for Requests {
 
 #[tokio::test]
 async fn a_free_lock_and_its_release_take_two_round_trips_in_rust() {
-    let (fixture, requests) = (Fixture::new(), Requests::default());
+    let fixture = Fixture::new();
+    let requests = Requests::default();
     let recorder = requests.clone();
     let relay = Relay::with_filter(&[fixture.lockgate.addr()], move || recorder.clone());
     let locks = Locks::new(&redis::Client::open(relay.url()).unwrap());

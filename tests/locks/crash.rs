@@ -130,7 +130,8 @@ fn a_node_that_dies_about_to_answer_has_granted_and_the_owner_learns_of_it_elsew
         let bob = fixture.enqueue(1, KEY, "bob", "TTL 2500");
         let mut cat = fixture.enqueue(0, KEY, "cat", "");
         interceptor.set_intercept(Intercept::DropReplies);
-        let (before, released) = (interceptor.intercepted_count(), Instant::now());
+        let before = interceptor.intercepted_count();
+        let released = Instant::now();
         fixture.client(0).releases(KEY, "ann");
         eventually("it is confirmed", || {
             let value = match fixture.server.wire().run(&format!("GET {KEY}")) {
@@ -283,7 +284,8 @@ fn no_update_is_lost_while_a_node_is_suspended_and_resumed() {
     let rounds = 60;
     std::thread::scope(|scope| {
         for number in 0..6 {
-            let (fixture, done) = (&fixture, &done);
+            let fixture = &fixture;
+            let done = &done;
             scope.spawn(move || {
                 let mut client = fixture.client(number % 2);
                 for _ in 0..rounds {
@@ -307,7 +309,8 @@ fn eight_workers_on_two_nodes_and_clients_that_disconnect_share_one_lock() {
     let at_work = AtomicI64::new(8);
     std::thread::scope(|scope| {
         for number in 0..8 {
-            let (fixture, at_work) = (&fixture, &at_work);
+            let fixture = &fixture;
+            let at_work = &at_work;
             scope.spawn(move || {
                 let options = if number % 3 == 0 { "EPHEMERAL" } else { "" };
                 increment_under_lock(&mut fixture.client(number % 2), &format!("w{number}"), 50, options);
@@ -404,11 +407,14 @@ fn node_faults_preserve_exclusion_and_increasing_fences() {
     println!("LOCKGATE_SEED={seed}");
     let mut fixture = MultiNodeFixture::start(3);
     let node_addrs: Vec<Mutex<SocketAddr>> = fixture.nodes.iter().map(|node| Mutex::new(node.addr())).collect();
-    let (holds, should_stop) = (Mutex::new((None::<String>, 0)), AtomicBool::new(false));
+    let holds = Mutex::new((None::<String>, 0));
+    let should_stop = AtomicBool::new(false);
     let counts: Vec<i64> = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..6)
             .map(|number| {
-                let (node_addrs, holds, should_stop) = (&node_addrs, &holds, &should_stop);
+                let node_addrs = &node_addrs;
+                let holds = &holds;
+                let should_stop = &should_stop;
                 let owner = format!("w{number}");
                 let worker =
                     FailoverWorker { node_addrs, owner, rng: fastrand::Rng::with_seed(seed + number), client: None };
@@ -416,7 +422,8 @@ fn node_faults_preserve_exclusion_and_increasing_fences() {
             })
             .collect();
         let _over = SetOnDrop(&should_stop);
-        let (mut rng, end) = (fastrand::Rng::with_seed(seed), Instant::now() + Duration::from_secs(seconds));
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
             let node = rng.usize(..3);
             let pause = Duration::from_millis(rng.u64(..600));

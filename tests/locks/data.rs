@@ -70,7 +70,9 @@ fn await_family(node: &Lockgate, family: &str) {
 
 /// The sorted keys of a complete `LOCK.LIST` iteration.
 fn listed_keys(node: &Lockgate) -> Vec<String> {
-    let (mut client, mut cursor, mut keys) = (node.wire(), "0".to_owned(), Vec::new());
+    let mut client = node.wire();
+    let mut cursor = "0".to_owned();
+    let mut keys = Vec::new();
     loop {
         let page = client.run(&format!("LOCK.LIST {cursor} COUNT 1000"));
         keys.extend(page.items()[1].items().iter().map(|lock| lock.field("key").text()));

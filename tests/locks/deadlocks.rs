@@ -102,7 +102,8 @@ fn owners_who_have_gone_to_other_nodes_are_found_and_so_are_those_from_before_a_
     before.kill();
     drop(before);
     let [x, y] = nodes(&server);
-    let (mut a, mut b) = (x.wire(), y.wire());
+    let mut a = x.wire();
+    let mut b = y.wire();
     a.send_waiting_acquire("k2", "a");
     await_waiters(&y, "k2", 1);
     b.send_waiting_acquire("k1", "b");
@@ -114,7 +115,8 @@ fn owners_who_have_gone_to_other_nodes_are_found_and_so_are_those_from_before_a_
 fn a_node_that_has_just_died_keeps_nobody_from_finding_a_cycle() {
     let server = RedisServer::start();
     let [x, y, mut z] = nodes(&server);
-    let (mut a, mut b) = (client_holding(&x, "a", &["k1"]), client_holding(&y, "b", &["k2"]));
+    let mut a = client_holding(&x, "a", &["k1"]);
+    let mut b = client_holding(&y, "b", &["k2"]);
     z.kill();
     a.send_waiting_acquire("k2", "a");
     b.send_waiting_acquire("k1", "b");
@@ -160,7 +162,8 @@ fn fewest_locks_are_counted_over_all_nodes_or_not_yet() {
     let all = [x, y, z];
     await_discovery(&all);
     let [x, y, z] = &all;
-    let (mut a, mut b) = (client_holding(x, "a", &["k1"]), client_holding(y, "b", &["k2"]));
+    let mut a = client_holding(x, "a", &["k1"]);
+    let mut b = client_holding(y, "b", &["k2"]);
     let _more_of_his = client_holding(z, "a", &["a2", "a3"]);
     lockgate_testkit::tools::signal(z.pid(), Signal::SIGSTOP);
     b.ask_line("LOCK.ACQUIRE k1 b WAIT 60000");
@@ -179,9 +182,13 @@ fn a_cycle_that_dissolves_before_it_was_seen_twice_costs_nobody_his_call() {
     let mut counted = 0;
     for round in 0..200 {
         let name = |arg: &str| format!("{arg}-{round}");
-        let (k1, k2, ann, bob) = (name("k1"), name("k2"), name("a"), name("b"));
+        let k1 = name("k1");
+        let k2 = name("k2");
+        let ann = name("a");
+        let bob = name("b");
         let mut a = client_holding(&fixture.lockgate, &ann, &[&k1]);
-        let (mut b, mut free) = (client_holding(&fixture.lockgate, &bob, &[&k2]), fixture.client());
+        let mut b = client_holding(&fixture.lockgate, &bob, &[&k2]);
+        let mut free = fixture.client();
         a.send_waiting_acquire(&k2, &ann);
         fixture.await_waiters(&k2, 1);
         let started_at = Instant::now();
@@ -213,7 +220,8 @@ fn a_cycle_that_dissolves_before_it_was_seen_twice_costs_nobody_his_call() {
 /// them all. Returns the number of `DEADLOCK` errors.
 fn run_random_client(on: &Lockgate, number: usize, seed: u64, is_ordered: bool, rounds: usize) -> usize {
     let mut random = fastrand::Rng::with_seed(seed + number as u64);
-    let (mut client, owner) = (on.wire(), format!("o{number}"));
+    let mut client = on.wire();
+    let owner = format!("o{number}");
     let mut reported = 0;
     for round in 0..rounds {
         // If all clients write the same value, it does not identify the holder. That must not cause false positives.
@@ -222,7 +230,8 @@ fn run_random_client(on: &Lockgate, number: usize, seed: u64, is_ordered: bool, 
         if !is_ordered {
             random.shuffle(&mut keys);
         }
-        let (mut plain, mut owned): (Vec<&str>, Vec<&str>) = (Vec::new(), Vec::new());
+        let mut plain: Vec<&str> = Vec::new();
+        let mut owned: Vec<&str> = Vec::new();
         for (position, key) in keys.iter().enumerate() {
             let level = random.u8(0..4);
             // A cycle through a native call and a `SET NX` lock of its connection is not detected, and would last as long as the wait.
@@ -232,7 +241,8 @@ fn run_random_client(on: &Lockgate, number: usize, seed: u64, is_ordered: bool, 
                 1 => {
                     let mut rest = keys[position..].to_vec();
                     random.shuffle(&mut rest);
-                    let (count, rest) = (rest.len(), rest.join(" "));
+                    let count = rest.len();
+                    let rest = rest.join(" ");
                     (format!("LOCK.ACQUIREALL {count} {rest} {owner} WAIT 20000 PRIORITY {level}"), count)
                 }
                 _ => (format!("LOCK.ACQUIRE {key} {owner} WAIT 20000 PRIORITY {level}"), 1),

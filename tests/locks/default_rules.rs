@@ -34,7 +34,8 @@ fn a_listed_lock_is_restored_or_counted_whichever_command_has_written_it() {
     let mut server = RedisServer::start();
     let node = Lockgate::for_server_with(&server, "lock_keys = [{ match = 'job:*', fair = true }]");
     let unprotected = |node: &Lockgate| node.wire().run("LOCK.HEALTH").field("unprotected_locks").int();
-    let (mut wire, mut waiter) = (node.wire(), node.wire());
+    let mut wire = node.wire();
+    let mut waiter = node.wire();
     // These show only by their waiters.
     ["SET job:endless ann", "SET job:awaited ann PX 600000"].iter().for_each(|line| drop(wire.run(line)));
     waiter.ask_line("LOCK.ACQUIRE job:awaited bob WAIT 600000");

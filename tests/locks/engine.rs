@@ -55,7 +55,8 @@ impl Link {
     fn with_handshake(server: &RedisServer, first: Vec<u8>) -> Self {
         let (out, requests) = mpsc::unbounded_channel();
         spawn_local(run_link(server.socket(), first, requests));
-        let (link_state, change) = (Rc::new(Cell::new(LinkState::Healthy)), Rc::default());
+        let link_state = Rc::new(Cell::new(LinkState::Healthy));
+        let change = Rc::default();
         Link { out, link_state, change, calls: Rc::default() }
     }
 
@@ -185,7 +186,8 @@ impl Node {
     async fn enqueue(&self, line: &str) -> JoinHandle<LockReply> {
         let client = self.client();
         let line = line.to_owned();
-        let (key, owner) = (line.split(' ').nth(1).unwrap().to_owned(), line.split(' ').nth(2).unwrap().to_owned());
+        let key = line.split(' ').nth(1).unwrap().to_owned();
+        let owner = line.split(' ').nth(2).unwrap().to_owned();
         let call = spawn_local(async move { client.run(&line).await });
         wait_until("the call waits", async || {
             let position = self.run(&format!("LOCK.POSITION {key} {owner}")).await;
@@ -208,7 +210,8 @@ impl Client {
             Err(error) => return LockReply::Error(error.to_string()),
         };
         let keepalives = self.keepalives.clone();
-        let (user, judge) = ((*b"default").into(), Authorizer::Upstream);
+        let user = (*b"default").into();
+        let judge = Authorizer::Upstream;
         let asker = RequestContext {
             may_see_data: true,
             db: 0,
@@ -389,7 +392,8 @@ fn a_grant_that_is_repeated_before_its_session_runs_stays_only_if_a_client_gets_
                 }
                 // The line answers the older call, which is not polled meanwhile.
                 assert_eq!(node.run("LOCK.RELEASE k ann").await, ONE);
-                let (client, sent) = (node.client(), node.caller.calls.get());
+                let client = node.client();
+                let sent = node.caller.calls.get();
                 let newer = spawn_local(async move { client.run_while(&args, || is_newer_there).await });
                 wait_until("the repeat is sent", async || node.caller.calls.get() > sent).await;
                 // Replies come in order, so the repeat has returned after this.
@@ -633,7 +637,9 @@ fn a_crowd_that_comes_and_goes_leaves_nothing_behind() {
         let mut crowd = Vec::new();
         for number in 0..300 {
             let client = node.client();
-            let (key, wait, stays) = (rng.u8(..3), rng.u16(..300), rng.u64(..40));
+            let key = rng.u8(..3);
+            let wait = rng.u16(..300);
+            let stays = rng.u64(..40);
             crowd.push(spawn_local(async move {
                 let line = format!("LOCK.ACQUIRE k{key} o{number} TTL 60000 WAIT {wait}");
                 let call = client.run(&line);
@@ -707,7 +713,8 @@ fn several_keys_whose_grant_was_lost_on_its_way_are_granted_by_the_second_try() 
         let node = Node::new(server).warmed_up().await;
         load_more_scripts(&node).await;
         node.caller.set_state(LinkState::LosesReplies);
-        let (other, clears) = (node.clone(), node.caller.clone());
+        let other = node.clone();
+        let clears = node.caller.clone();
         let call = spawn_local(async move { other.run("LOCK.ACQUIREALL 3 a b c ann TTL 60000 WAIT 60000").await });
         wait_until("the first try ran", async || owner_of(server, "c") == "ann").await;
         clears.set_state(LinkState::Healthy);

@@ -41,7 +41,9 @@ fn a_freeze_survives_the_restart_of_every_node_and_of_the_upstream() {
 #[test]
 fn a_node_that_missed_the_message_learns_of_a_freeze_and_its_end() {
     let fixture = MultiNodeFixture::start(2);
-    let (mut admin, mut far, mut direct) = (fixture.nodes[0].wire(), fixture.nodes[1].wire(), fixture.server.wire());
+    let mut admin = fixture.nodes[0].wire();
+    let mut far = fixture.nodes[1].wire();
+    let mut direct = fixture.server.wire();
     far.acquires("other", "ann");
     direct.run("ACL SETUSER default resetchannels");
     freeze(&mut admin, "job");

@@ -47,7 +47,8 @@ fn lost_scripts_are_loaded_again_in_the_middle_of_a_pipeline() {
 #[test]
 fn the_upstreams_own_refusals_reach_the_client() {
     let fixture = Fixture::new();
-    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
+    let mut client = fixture.client();
+    let mut direct = fixture.direct_client();
     assert_eq!(direct.run("CONFIG SET maxmemory 1"), Reply::Simple("OK".into()));
     let reply = client.run("LOCK.ACQUIRE orders:1 ann");
     assert!(reply.is_error("OOM"), "{reply:?}");
@@ -64,7 +65,8 @@ fn the_upstreams_own_refusals_reach_the_client() {
 fn fences_jump_on_a_new_master_even_if_another_command_has_opened_the_link() {
     for rights in ["+@all", "+@all -info"] {
         let fixture = Fixture::new();
-        let (mut ann, mut direct) = (fixture.client(), fixture.direct_client());
+        let mut ann = fixture.client();
+        let mut direct = fixture.direct_client();
         direct.run(&format!("ACL SETUSER ann on >pw ~* {rights}"));
         assert_eq!(ann.run("AUTH ann pw"), Reply::Simple("OK".into()));
         let before = ann.acquires("orders:1", "ann");

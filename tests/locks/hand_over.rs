@@ -70,7 +70,8 @@ fn an_undelivered_grant_is_handed_over_atomically() {
     for round in 0..30 {
         let mut ann = fixture.client();
         ann.acquires("k", "ann");
-        let (mut bob, mut cat) = (second.wire(), fixture.client());
+        let mut bob = second.wire();
+        let mut cat = fixture.client();
         bob.send_waiting_acquire("k", "bob");
         eventually("bob waits", || (ann.run("LOCK.POSITION k bob") == Reply::Int(1)).then_some(()));
         cat.send_waiting_acquire("k", "cat");

@@ -81,7 +81,8 @@ fn permissions_narrow_a_search_before_its_limit_and_leave_no_denials() {
     ] {
         direct.run("FLUSHALL");
         let node = Lockgate::serve(&["--upstream", &url], None);
-        let (mut others, mut client) = (node.wire(), node.wire());
+        let mut others = node.wire();
+        let mut client = node.wire();
         others.run("LOCK.ACQUIRE lock:a:1 job TTL 600000");
         (0..300).for_each(|number| drop(others.run(&format!("LOCK.ACQUIRE lock:b:{number} job TTL 600000"))));
         client.run(&format!("AUTH {user} pw"));
@@ -101,7 +102,8 @@ fn permissions_narrow_a_search_before_its_limit_and_leave_no_denials() {
 
 #[test]
 fn a_search_by_time_finds_the_holds_that_went_on_in_memory_and_after_a_restart() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let config = format!("nodes.id = 'n0'\naudit.file = {:?}", folder.path().join("audit.jsonl"));
     let start = || Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(&config));
     let mut node = start();
@@ -148,7 +150,8 @@ fn a_search_by_time_finds_the_holds_that_went_on_in_memory_and_after_a_restart()
 
 #[test]
 fn a_hold_whose_end_nobody_has_recorded_is_over_after_the_restart_unless_it_was_renewed() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.jsonl");
     let start = || Lockgate::for_server_with(&server, &format!("nodes.id = 'n0'\naudit.file = {file:?}"));
     let mut node = start();
@@ -197,7 +200,8 @@ fn a_restricted_scan_of_a_quorum_leaves_no_denials() {
     let mut client = quorum.lockgate.wire();
     ["lock:a", "lock:b", "native"].iter().for_each(|key| _ = client.acquires(key, "bob"));
     client.run("AUTH ann pw");
-    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
+    let mut cursor = "0".to_owned();
+    let mut keys = Vec::new();
     loop {
         let page = client.run(&format!("LOCK.LIST {cursor} COUNT 1000"));
         keys.extend(page.items()[1].items().iter().map(|lock| lock.field("key").text()));
@@ -237,7 +241,8 @@ fn a_full_history_drops_its_oldest_events_and_says_so() {
 
 #[test]
 fn the_audit_log_answers_for_the_time_before_a_restart() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let config = format!("nodes.id = 'n0'\naudit.file = {:?}", folder.path().join("audit.jsonl"));
     let mut node = Lockgate::for_server_with(&server, &config);
     node.wire().run("LOCK.ACQUIRE night:1 ann");
@@ -256,7 +261,9 @@ fn the_audit_log_answers_for_the_time_before_a_restart() {
 fn an_overlap_is_published_and_counted_under_a_label_without_ids() {
     let server = RedisServer::start();
     let node = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], None);
-    let (mut ann, mut listener, key) = (node.wire(), node.wire(), "mail:ann@example.org:4711");
+    let mut ann = node.wire();
+    let mut listener = node.wire();
+    let key = "mail:ann@example.org:4711";
     listener.run("SUBSCRIBE lockgate:events");
     ann.run(&format!("LOCK.ACQUIRE {key} ann TTL 50"));
     node.wire().run(&format!("LOCK.ACQUIRE {key} bob TTL 60000 WAIT 60000"));

@@ -39,7 +39,8 @@ fn run_against_nodes(flags: &[&str], rules: &str, script: &str, arguments: &[&st
 
 #[track_caller]
 fn check_recovery(languages: &[&str]) {
-    let (direct, mut deployment) = (RedisServer::start(), deploy(&FAIR, ""));
+    let direct = RedisServer::start();
+    let mut deployment = deploy(&FAIR, "");
     let mut command = script_for("check_library_recovery.py", &direct, &deployment);
     restart_while_holding(command.arg("--driver").args(languages), &mut deployment);
 }

@@ -25,7 +25,8 @@ fn phases() -> Vec<(String, String)> {
 
 /// A typical existing client, which polls with `SET NX` and a unique token.
 fn run_set_nx_client(addr: SocketAddr, name: &str, should_stop: &AtomicBool) -> i64 {
-    let (mut client, mut done) = (Wire::connect(addr), 0);
+    let mut client = Wire::connect(addr);
+    let mut done = 0;
     while !should_stop.load(Ordering::Relaxed) {
         let token = format!("{name}-with-a-token-of-its-own-{done}");
         match client.run(&format!("SET lock:orders:1 {token} NX PX 60000")) {
@@ -48,7 +49,8 @@ fn run_set_nx_client(addr: SocketAddr, name: &str, should_stop: &AtomicBool) -> 
 
 /// A migrated client, which uses `LOCK.ACQUIRE`.
 fn run_lock_acquire_client(addr: SocketAddr, name: &str, should_stop: &AtomicBool) -> i64 {
-    let (mut client, mut done) = (Wire::connect(addr), 0);
+    let mut client = Wire::connect(addr);
+    let mut done = 0;
     while !should_stop.load(Ordering::Relaxed) {
         match client.run(&format!("LOCK.ACQUIRE lock:orders:1 {name} TTL 60000 WAIT 1000")) {
             Reply::Nil => continue,
@@ -71,7 +73,8 @@ fn add_one(client: &mut Wire) {
 
 #[test]
 fn old_and_new_programs_exclude_one_another_in_every_phase_and_on_the_way_back() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("lockgate.toml");
     let mut phases = phases();
     assert_eq!(phases.len(), 4, "{phases:?}");
@@ -86,7 +89,8 @@ fn old_and_new_programs_exclude_one_another_in_every_phase_and_on_the_way_back()
     };
     std::fs::write(&file, config(&phases[0].1)).unwrap();
     let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--config", file.to_str().unwrap()], None);
-    let (direct, through) = (server.addr(), lockgate.addr());
+    let direct = server.addr();
+    let through = lockgate.addr();
     let should_stop = &AtomicBool::new(false);
     let done: i64 = thread::scope(|scope| {
         let programs = [

@@ -40,7 +40,8 @@ fn one_command_switches_all_nodes_and_names_unresponsive_ones() {
 
 #[test]
 fn switched_off_by_the_environment_every_command_is_the_upstreams() {
-    let (alone, server) = (RedisServer::start(), RedisServer::start());
+    let alone = RedisServer::start();
+    let server = RedisServer::start();
     let url = server.url();
     let lockgate = Lockgate::serve_with_env(
         "127.0.0.1:0",
@@ -48,7 +49,8 @@ fn switched_off_by_the_environment_every_command_is_the_upstreams() {
         Some(QUEUEING_RULES),
         &[("DISABLE_ENHANCED_LOCKING", "true")],
     );
-    let (mut direct, mut through) = (alone.wire(), lockgate.wire());
+    let mut direct = alone.wire();
+    let mut through = lockgate.wire();
     for line in [
         "LOCK.ACQUIRE lock:1 ann",
         "LOCK.CONFIG GET *",

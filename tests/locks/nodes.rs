@@ -95,7 +95,8 @@ fn nodes_see_one_another_and_one_of_them_leads() {
     eventually("a node alone leads", || (leaders(&a) == ["a"]).then_some(()));
     assert_eq!(server.wire().run("DBSIZE"), Reply::Int(0), "and needs no key for that");
     assert_eq!(a.wire().run("LOCK.CLEANUP"), Reply::Int(0));
-    let (b, _c) = (lockgate(&server, "b"), lockgate(&server, "c"));
+    let b = lockgate(&server, "b");
+    let _c = lockgate(&server, "c");
     let d = lockgate(&server, "d");
     for node in [&a, &d] {
         await_names(node, &["a", "b", "c", "d"]);
@@ -117,7 +118,8 @@ fn nodes_see_one_another_and_one_of_them_leads() {
     assert_eq!(text(&entries[1], "address"), b.addr().to_string());
     // What a node has to do is told with the next heartbeat.
     hold(&server, "k");
-    let (_bob, mut tied) = (enqueue(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000"), b.wire());
+    let _bob = enqueue(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
+    let mut tied = b.wire();
     tied.run("LOCK.ACQUIRE other ann EPHEMERAL").int();
     eventually("its load is told", || {
         let load = ["waiters", "locks"].map(|name| nodes(&a)[1].field(name));
@@ -128,7 +130,8 @@ fn nodes_see_one_another_and_one_of_them_leads() {
 #[test]
 fn a_killed_node_is_gone_within_the_timeout_and_another_takes_the_lead() {
     let server = RedisServer::start();
-    let (a, mut b) = (lockgate(&server, "a"), lockgate(&server, "b"));
+    let a = lockgate(&server, "a");
+    let mut b = lockgate(&server, "b");
     await_names(&a, &["a", "b"]);
     eventually("somebody leads", || (server.wire().run("EXISTS lockgate:leader") == Reply::Int(1)).then_some(()));
     let killed = Instant::now();
@@ -179,7 +182,8 @@ fn a_node_says_goodbye_even_if_its_introduction_was_not_answered_yet() {
 #[test]
 fn nodes_that_took_each_other_for_dead_meet_again() {
     let server = RedisServer::start();
-    let (a, b) = (lockgate(&server, "a"), lockgate(&server, "b"));
+    let a = lockgate(&server, "a");
+    let b = lockgate(&server, "b");
     let await_count = |count: usize| {
         for mut client in [a.wire(), b.wire()] {
             eventually(&format!("{count} nodes"), || (client.run("LOCK.NODES").items().len() == count).then_some(()));
@@ -196,7 +200,9 @@ fn nodes_that_took_each_other_for_dead_meet_again() {
 #[test]
 fn a_resumed_node_declares_no_peer_dead_and_rejoins() {
     let server = RedisServer::start();
-    let (a, b, c) = (lockgate(&server, "a"), lockgate(&server, "b"), lockgate(&server, "c"));
+    let a = lockgate(&server, "a");
+    let b = lockgate(&server, "b");
+    let c = lockgate(&server, "c");
     for node in [&a, &b, &c] {
         await_names(node, &["a", "b", "c"]);
     }
@@ -237,7 +243,8 @@ fn a_node_that_does_not_answer_is_named_and_holds_nobody_up() {
 #[test]
 fn what_a_dead_node_has_left_in_queues_is_removed() {
     let server = RedisServer::start();
-    let (a, mut b) = (lockgate(&server, "a"), lockgate(&server, "b"));
+    let a = lockgate(&server, "a");
+    let mut b = lockgate(&server, "b");
     await_names(&a, &["a", "b"]);
     let mut direct = server.wire();
     for db in [0, 3] {
@@ -293,7 +300,8 @@ fn cleanup_waits_for_a_watch_link_that_reconnects() {
 #[test]
 fn cleanup_removes_and_counts_orphaned_registrations() {
     let server = RedisServer::start();
-    let (a, b) = (lockgate(&server, "a"), lockgate(&server, "b"));
+    let a = lockgate(&server, "a");
+    let b = lockgate(&server, "b");
     await_names(&a, &["a", "b"]);
     assert_eq!(a.wire().run("LOCK.CLEANUP"), Reply::Int(0));
     // Its first look around is over as well: it would find that nobody of its own is behind what is put there under its name.
@@ -320,7 +328,8 @@ fn cleanup_removes_and_counts_orphaned_registrations() {
 
 #[test]
 fn fences_jump_on_a_master_with_another_replication_id() {
-    let (server, old_master) = (RedisServer::start(), RedisServer::start());
+    let server = RedisServer::start();
+    let old_master = RedisServer::start();
     let a = lockgate(&server, "a");
     let fence = || {
         let Reply::Int(fence) = a.wire().run("LOCK.ACQUIRE k ann") else { return None };
@@ -344,7 +353,8 @@ fn a_repeat_keeps_its_fence_if_it_is_the_call_that_detects_a_failover() {
     for wait_ms in [0, 10_000] {
         let server = RedisServer::start();
         let node = lockgate(&server, "a");
-        let (mut ann, mut direct) = (node.wire(), server.side_wire());
+        let mut ann = node.wire();
+        let mut direct = server.side_wire();
         let fence = ann.acquires("k", "ann");
         server.promote_anew();
         // The watch link is a subscriber and stays, so only a new link shows the change.
@@ -357,7 +367,8 @@ fn a_repeat_keeps_its_fence_if_it_is_the_call_that_detects_a_failover() {
 #[test]
 fn two_nodes_of_one_name_are_complained_about() {
     let server = RedisServer::start();
-    let (first, second) = (lockgate(&server, "same"), lockgate(&server, "same"));
+    let first = lockgate(&server, "same");
+    let second = lockgate(&server, "same");
     for lockgate in [&first, &second] {
         eventually("it says so", || lockgate.output().contains("has the same ID").then_some(()));
     }
@@ -393,7 +404,8 @@ fn a_node_with_another_format_is_logged_and_the_others_keep_their_order() {
 #[test]
 fn nonsense_on_the_nodes_channels_changes_nothing() {
     let server = RedisServer::start();
-    let (a, b) = (lockgate(&server, "a"), lockgate(&server, "b"));
+    let a = lockgate(&server, "a");
+    let b = lockgate(&server, "b");
     await_names(&a, &["a", "b"]);
     let mut direct = server.wire();
     let ask = |args: &[&str]| String::from_utf8(lockgate_testkit::command(args)).unwrap();
@@ -430,7 +442,8 @@ fn nonsense_on_the_nodes_channels_changes_nothing() {
 #[test]
 fn idle_nodes_stay_peers_by_short_heartbeats() {
     let server = RedisServer::start();
-    let (a, _b) = (lockgate(&server, "a"), lockgate(&server, "b"));
+    let a = lockgate(&server, "a");
+    let _b = lockgate(&server, "b");
     await_names(&a, &["a", "b"]);
     let mut tape = server.wire();
     tape.ask_line("SUBSCRIBE lockgate:nodes lockgate:node:");
@@ -464,7 +477,8 @@ fn health_warns_of_more_than_200_nodes() {
 #[test]
 fn replayed_node_messages_are_harmless() {
     let server = RedisServer::start();
-    let (a, b) = (lockgate(&server, "a"), lockgate(&server, "b"));
+    let a = lockgate(&server, "a");
+    let b = lockgate(&server, "b");
     await_names(&a, &["a", "b"]);
     hold(&server, "k");
     let mut tape = server.wire();
@@ -500,7 +514,9 @@ fn nodes_with_different_secrets_ignore_each_other_and_log_it() {
     let with = |id: &str, secret: &str| {
         Lockgate::for_server_with(&server, &format!("{FAST_HEARTBEATS}id = \"{id}\"\nsecret = \"{secret}\"\n"))
     };
-    let (a, b, c) = (with("a", "one"), with("b", "one"), with("c", "two"));
+    let a = with("a", "one");
+    let b = with("b", "one");
+    let c = with("c", "two");
     let seen = |lockgate: &Lockgate| {
         lockgate.wire().run("LOCK.NODES").items().iter().map(|node| node.field("id").text()).collect::<Vec<_>>()
     };
@@ -577,7 +593,8 @@ fn a_node_alone_sends_nothing_but_a_ping_every_few_seconds() {
 #[test]
 fn nodes_find_each_other_however_they_lost_each_other() {
     let server = RedisServer::start();
-    let (a, mut direct) = (lockgate(&server, "a"), server.wire());
+    let a = lockgate(&server, "a");
+    let mut direct = server.wire();
     let await_both = |lockgate: &Lockgate| {
         eventually("both are there", || (lockgate.wire().run("LOCK.NODES").items().len() == 2).then_some(()));
     };
@@ -639,7 +656,8 @@ fn the_required_permissions_are_enough_for_two_nodes() {
     );
     let url = format!("redis://service:secret@{}", server.addr());
     let start = |id| Lockgate::serve(&["--upstream", &url], Some(&format!("{FAST_HEARTBEATS}id = '{id}'")));
-    let (a, b) = (start("a"), start("b"));
+    let a = start("a");
+    let b = start("b");
     eventually("they see one another", || (names(&a).len() == 2).then_some(()));
     hold(&server, "locks:k");
     direct.run("HSET lockgate:q:locks:other ghost x");

@@ -238,7 +238,8 @@ fn await_batching(client: &mut Wire, direct: &mut Wire) {
 #[test]
 fn lock_commands_that_follow_one_another_share_a_script() {
     let fixture = Fixture::new();
-    let (mut client, mut direct) = (fixture.client3(), fixture.direct_client());
+    let mut client = fixture.client3();
+    let mut direct = fixture.direct_client();
     client.run("SET lock:first x NX PX 600000");
     await_batching(&mut client, &mut direct);
     direct.run("SET lock:a:7 other PX 600000");
@@ -284,7 +285,8 @@ fn a_forbidden_key_fails_only_its_own_call(kind: ServerKind) {
 fn the_grants_of_a_batch_whose_client_was_killed_are_given_back() {
     let server = RedisServer::start();
     let lockgate = Lockgate::for_server(&server);
-    let (mut client, mut direct) = (lockgate.wire(), server.side_wire());
+    let mut client = lockgate.wire();
+    let mut direct = server.side_wire();
     await_batching(&mut client, &mut direct);
     let id = client.run("CLIENT ID").int();
     direct.run("CLIENT PAUSE 600000 WRITE");
@@ -302,7 +304,8 @@ fn the_grants_of_a_batch_whose_client_was_killed_are_given_back() {
 #[test]
 fn a_burst_of_grants_longer_than_the_event_buffer_loses_no_event() {
     let fixture = Fixture::with_config("workers = 1\n");
-    let (mut client, mut listener) = (fixture.client(), fixture.client());
+    let mut client = fixture.client();
+    let mut listener = fixture.client();
     listener.run("SUBSCRIBE lockgate:events");
     client.acquires("first", "ann");
     listener.frame();

@@ -69,8 +69,10 @@ fn run_pairs(fixture: &MultiNodeFixture, first: u64, count: u64) {
 
 /// Runs waits that end in every possible way, on separate keys.
 fn run_waits(fixture: &MultiNodeFixture, keys: &str, rounds: u64) {
-    let (mut ann, mut bob, mut cat, mut direct) =
-        (fixture.client(0), fixture.client(1), fixture.client(0), fixture.client(0));
+    let mut ann = fixture.client(0);
+    let mut bob = fixture.client(1);
+    let mut cat = fixture.client(0);
+    let mut direct = fixture.client(0);
     for round in 0..rounds {
         let key = &format!("{keys}:{round}");
         ann.acquires(key, "ann");
@@ -152,7 +154,8 @@ fn a_great_many_locks_leave_one_counter_behind() {
     let storm = |count: u64, waits: u64| {
         std::thread::scope(|scope| {
             for number in 0..CONNECTIONS {
-                let (fixture, next) = (&fixture, &next);
+                let fixture = &fixture;
+                let next = &next;
                 scope.spawn(move || {
                     let share = count / CONNECTIONS;
                     run_pairs(fixture, next.fetch_add(share, Ordering::SeqCst), share);

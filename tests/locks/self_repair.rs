@@ -38,7 +38,8 @@ impl TwoNodes {
 
     /// The key changes hands in every way that gives out a fence.
     fn hand_over_once(&mut self, what: &str) {
-        let (mut ann, mut bob) = (self.client(), self.client());
+        let mut ann = self.client();
+        let mut bob = self.client();
         let taken = ann.run("LOCK.ACQUIRE k ann");
         self.assert_fence_grew(&taken, what);
         bob.ask_line("LOCK.ACQUIRE k bob WAIT 60000");
@@ -62,8 +63,8 @@ impl TwoNodes {
             self.hand_over_once("a counter far ahead");
             assert!(self.last_fence > before + ahead, "{} after {before}", self.last_fence);
             // The one who gave the last of them has seen it.
-            let (mut giver, mut other) =
-                (self.nodes[(self.next_node + 1) % 2].wire(), self.nodes[self.next_node % 2].wire());
+            let mut giver = self.nodes[(self.next_node + 1) % 2].wire();
+            let mut other = self.nodes[self.next_node % 2].wire();
             direct.run("DEL lockgate:fence");
             let taken = giver.run("LOCK.ACQUIRE k ann");
             self.assert_fence_grew(&taken, "by the one who has seen it");
@@ -191,7 +192,9 @@ fn rubbish_put_in_the_place_of_a_queue_while_somebody_waits_costs_no_one_a_turn(
     let mut direct = pair.server.wire();
     for deed in corrupt_values() {
         let story = format!("{}", deed.concat().escape_ascii());
-        let (mut ann, mut bob, mut cat) = (pair.client(), pair.client(), pair.client());
+        let mut ann = pair.client();
+        let mut bob = pair.client();
+        let mut cat = pair.client();
         ann.acquires("k", "ann");
         for (number, (wire, owner)) in [(&mut bob, "bob"), (&mut cat, "cat")].into_iter().enumerate() {
             wire.send_waiting_acquire("k", owner);
@@ -330,8 +333,10 @@ fn fences_far_ahead_of_the_clock_are_known_to_all_nodes_before_the_counter_can_b
         let config = format!("[nodes]\nid = \"{id}\"\nheartbeat = \"5m\"\ntimeout = \"20m\"\n");
         Lockgate::for_server_with(&server, &config)
     };
-    let (a, b) = (lockgate("a"), lockgate("b"));
-    let (mut one, mut other) = (a.wire(), b.wire());
+    let a = lockgate("a");
+    let b = lockgate("b");
+    let mut one = a.wire();
+    let mut other = b.wire();
     for wire in [&mut one, &mut other] {
         eventually("they know one another", || (wire.run("LOCK.NODES").items().len() == 2).then_some(()));
     }

@@ -74,27 +74,32 @@ fn forms(length: usize) -> BTreeSet<(&'static str, Vec<&'static str>)> {
 
 #[track_caller]
 fn assert_all_forms_match_direct(kind: ServerKind, length: usize) {
-    let (alone, server) = (RedisServer::start_with(kind, &[]), RedisServer::start_with(kind, &[]));
+    let alone = RedisServer::start_with(kind, &[]);
+    let server = RedisServer::start_with(kind, &[]);
     let lockgate = Lockgate::for_server(&server);
     let forms = forms(length);
     let read_key = ["GET lock:1", "PTTL lock:1"].map(line).concat();
     for resp in ["2", "3"] {
-        let (mut direct, mut through) = (alone.wire(), lockgate.wire());
+        let mut direct = alone.wire();
+        let mut through = lockgate.wire();
         for wire in [&mut direct, &mut through] {
             wire.call(&["HELLO", resp]);
         }
         for (before, form) in &forms {
-            let (prepare, request) = (line(before), command(form));
+            let prepare = line(before);
+            let request = command(form);
             direct.send(&[&prepare[..], &request, &read_key].concat());
             direct.frame();
-            let (expected, direct_ttl) = (direct.frames(2), direct.reply().int());
+            let expected = direct.frames(2);
+            let direct_ttl = direct.reply().int();
             // Lockgate gets the form on its own, because a pipelined command can take another path.
             through.send(&prepare);
             through.frame();
             through.send(&request);
             let reply = through.frame();
             through.send(&read_key);
-            let (actual, through_ttl) = ([reply, through.frame()].concat(), through.reply().int());
+            let actual = [reply, through.frame()].concat();
+            let through_ttl = through.reply().int();
             assert_eq!(expected, actual, "RESP{resp}: {before}; {form:?}");
             // The TTLs are read at different times. A negative one means no expiry or no key.
             let is_same = direct_ttl == through_ttl
@@ -205,7 +210,8 @@ fn an_outage_gives_one_clear_error_line() {
 #[test]
 fn what_client_pause_holds_back_holds_nobody_else_up() {
     let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     bob.run("CLIENT PAUSE 60000 WRITE");
     ann.ask_line("SET lock:1 v NX");
     ann.assert_waiting();
@@ -218,7 +224,9 @@ fn what_client_pause_holds_back_holds_nobody_else_up() {
 #[test]
 fn a_paused_lock_call_does_not_delay_the_denial_of_another_write() {
     let fixture = Fixture::with_config(&format!("workers = 1\nlinks.shared = 1\n{DEFAULT_TTL_RULE}"));
-    let (mut ann, mut bob, mut reader) = (fixture.client(), fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
+    let mut reader = fixture.client();
     bob.run("ACL SETUSER reader on >pw ~* +@read");
     reader.run("AUTH reader pw");
     bob.run("LOCK.ACQUIRE lock:0 bob TTL 60000");

@@ -53,7 +53,8 @@ fn a_node_that_dies_with_its_waiters_does_not_hold_up_the_others() {
     let mut nodes =
         [Lockgate::for_server_with(&server, QUEUEING_RULES), Lockgate::for_server_with(&server, QUEUEING_RULES)];
     nodes[0].wire().take_lock("lock:1", "ann");
-    let (mut bob, mut cat) = (nodes[0].wire(), nodes[1].wire());
+    let mut bob = nodes[0].wire();
+    let mut cat = nodes[1].wire();
     bob.send_set_nx("lock:1", "bob");
     await_waiters(&nodes[1], 1);
     cat.send_set_nx("lock:1", "cat");

@@ -21,7 +21,8 @@ fn holders(wire: &mut Wire, key: &str) -> Vec<String> {
 #[test]
 fn groups_work_and_leave_no_keys_on_redis_62() {
     let fixture = MultiNodeFixture::start_with(ServerKind::Redis62, 2, "");
-    let (mut near, mut direct) = (fixture.client(0), fixture.server.wire());
+    let mut near = fixture.client(0);
+    let mut direct = fixture.server.wire();
     let fence = hold(&mut near, "k", "ann", "LIMIT 2");
     hold(&mut fixture.client(1), "k", "bob", "LIMIT 2");
     assert_eq!(direct.run("SET k token NX"), Reply::Nil);

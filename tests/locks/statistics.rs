@@ -55,7 +55,8 @@ fn every_release_that_is_counted_belongs_to_a_hold_that_is() {
         }
         let nodes = ["a", "b"].map(|id| Lockgate::for_server_with(&server, &format!("[nodes]\nid = \"{id}\"\n")));
         let mut wires: Vec<Wire> = nodes.iter().map(Lockgate::wire).collect();
-        let (mut rng, mut counts) = (fastrand::Rng::with_seed(seed), ReplyCounts::default());
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut counts = ReplyCounts::default();
         for step in 0..300 {
             let node = rng.usize(..2);
             run_random_command(&mut rng, &mut wires[node], &mut direct, &mut counts);

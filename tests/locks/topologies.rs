@@ -51,7 +51,8 @@ fn some_keys(rng: &mut fastrand::Rng) -> Vec<&'static str> {
 }
 
 fn assert_acquireall_gives_back_the_key_it_waited_for(topology: &str, node: &Lockgate) {
-    let (mut ann, mut bob) = (node.wire(), node.wire());
+    let mut ann = node.wire();
+    let mut bob = node.wire();
     assert_eq!(bob.run(&format!("LOCK.ACQUIREALL 2 a b bob TTL {HOUR_MS}")).items().len(), 2);
     ann.ask_line(&format!("LOCK.ACQUIREALL 2 a b ann TTL {HOUR_MS} WAIT 120000"));
     await_waiter(&mut bob, "a", "ann");
@@ -67,7 +68,8 @@ fn assert_acquireall_gives_back_the_key_it_waited_for(topology: &str, node: &Loc
 fn assert_overlapping_sets_exclude_each_other_and_leave_nothing(topology: &str, nodes: [&Lockgate; 2]) {
     let in_use: HashMap<&str, AtomicBool> = KEYS.map(|key| (key, AtomicBool::new(false))).into();
     let work = |client: usize| {
-        let (mut wire, mut rng) = (nodes[client % 2].wire(), fastrand::Rng::with_seed(client as u64));
+        let mut wire = nodes[client % 2].wire();
+        let mut rng = fastrand::Rng::with_seed(client as u64);
         for round in 0..40 {
             let keys = some_keys(&mut rng);
             let set = format!("{} {} c{client}.{round}", keys.len(), keys.join(" "));
@@ -94,8 +96,11 @@ fn assert_overlapping_sets_exclude_each_other_and_leave_nothing(topology: &str, 
 }
 
 fn random_command(rng: &mut fastrand::Rng) -> String {
-    let (key, owner, other) = (rng.choice(KEYS).unwrap(), rng.choice(OWNERS).unwrap(), rng.choice(OWNERS).unwrap());
-    let (keys, ttl) = (some_keys(rng), rng.i64(1..5) * HOUR_MS);
+    let key = rng.choice(KEYS).unwrap();
+    let owner = rng.choice(OWNERS).unwrap();
+    let other = rng.choice(OWNERS).unwrap();
+    let keys = some_keys(rng);
+    let ttl = rng.i64(1..5) * HOUR_MS;
     let set = format!("{} {} {owner}", keys.len(), keys.join(" "));
     match rng.u8(..14) {
         0 => format!("LOCK.ACQUIRE {key} {owner} TTL {ttl}"),
@@ -123,7 +128,9 @@ fn without_fences(reply: Reply) -> Reply {
 fn assert_random_commands_act_as_on_one_server(topology: &str, node: &Lockgate) {
     let steps = std::env::var("LOCKGATE_STEPS").map_or(300, |steps| steps.parse().unwrap());
     let single = Fixture::with_config(CONFIG);
-    let (mut oracle, mut wire, mut rng) = (single.client(), node.wire(), fastrand::Rng::with_seed(1));
+    let mut oracle = single.client();
+    let mut wire = node.wire();
+    let mut rng = fastrand::Rng::with_seed(1);
     for step in 0..steps {
         let command = random_command(&mut rng);
         let what = format!("{topology}, step {step}, {command}");

@@ -58,7 +58,8 @@ fn check_way(fixture: &MultiNodeFixture, way: &str) -> [i64; 2] {
     assert_eq!(counts, [3, 1, 1, 0], "{kind:?}");
     let [waited, held] = ["waited", "held"].map(|name| kind.field(name).int());
     // The newest grant is the contended one. The others have taken a round trip, which is no wait.
-    let (granted_after, given_up_after) = (durations(&["acquired"])[0], durations(&["timeout"])[0]);
+    let granted_after = durations(&["acquired"])[0];
+    let given_up_after = durations(&["timeout"])[0];
     assert!(waited.abs_diff(granted_after + given_up_after) <= 20, "{kind:?}: {history:?}");
     // A notified client makes its last attempt before it falls asleep.
     assert!(granted_after >= WAIT_MS && (given_up_after >= WAIT_MS - 100 || way == "notified"), "{way}: {history:?}");
@@ -112,8 +113,9 @@ fn each_way_of_locking_has_the_same_totals_in_every_report() {
 #[test]
 fn a_wait_that_alternates_between_nodes_or_sleeps_in_blpop_is_counted_once() {
     let fixture = two_nodes("nodes.timeout = '60s'");
-    let (mut holder, mut sleeper, mut pool) =
-        (fixture.client(0), fixture.client(1), [0, 1].map(|at| fixture.client(at)));
+    let mut holder = fixture.client(0);
+    let mut sleeper = fixture.client(1);
+    let mut pool = [0, 1].map(|at| fixture.client(at));
     let set_nx = |name: &str| format!("SET lock:{name} 0123456789abcdef NX PX 600000");
     ["lock:sleeping", "lock:polling", "repeating"].iter().for_each(|key| _ = holder.acquires(key, "ann"));
     assert_eq!(sleeper.run(&set_nx("sleeping")), Reply::Nil);
@@ -141,7 +143,8 @@ fn a_wait_that_alternates_between_nodes_or_sleeps_in_blpop_is_counted_once() {
 #[test]
 fn a_hold_that_is_renewed_or_ended_through_another_node_is_counted_once() {
     let fixture = two_nodes("nodes.timeout = '60s'");
-    let (mut granting, mut other) = (fixture.client(0), fixture.client(1));
+    let mut granting = fixture.client(0);
+    let mut other = fixture.client(1);
     let lease_ms = ABANDONED_LEASE_MS;
     for key in ["released", "extended", "repeated", "abandoned"] {
         granting.run(&format!("LOCK.ACQUIRE {key} ann TTL {lease_ms}")).int();
@@ -176,7 +179,8 @@ fn a_hold_that_is_renewed_or_ended_through_another_node_is_counted_once() {
 #[test]
 fn an_expired_hold_is_shown_after_its_node_has_ended_the_next_one() {
     let fixture = two_nodes("nodes.timeout = '60s'");
-    let (mut first, mut second) = (fixture.client(0), fixture.client(1));
+    let mut first = fixture.client(0);
+    let mut second = fixture.client(1);
     first.run("LOCK.ACQUIRE k ann TTL 1000").int();
     // The node counts the lease from the reply, however late that was.
     std::thread::sleep(std::time::Duration::from_millis(1000));

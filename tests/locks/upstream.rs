@@ -61,7 +61,8 @@ fn after_a_crash_of_lockgate_locks_hold_until_their_lease_ends() {
     let first = fixture.client().acquires("orders:1", "ann");
     fixture.lockgate.kill();
     fixture.lockgate = Lockgate::for_server(&fixture.server);
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     assert_eq!(bob.run("LOCK.ACQUIRE orders:1 bob"), Reply::Nil);
     assert_eq!(ann.acquires("orders:1", "ann"), first, "the holder repeats its call");
     assert_eq!(ann.run(&format!("LOCK.EXTEND orders:1 ann 100 FENCE {first}")), Reply::Int(1));
@@ -71,7 +72,8 @@ fn after_a_crash_of_lockgate_locks_hold_until_their_lease_ends() {
 #[test]
 fn while_the_upstream_is_away_calls_end_quickly_and_waiting_ones_go_on() {
     let mut fixture = Fixture::new();
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("orders:1", "ann");
     bob.send_waiting_acquire("orders:1", "bob");
     fixture.await_waiters("orders:1", 1);
@@ -98,7 +100,8 @@ fn while_the_upstream_is_away_calls_end_quickly_and_waiting_ones_go_on() {
 #[test]
 fn a_wait_ends_in_its_time_also_while_the_upstream_is_away() {
     let mut fixture = Fixture::new();
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("orders:1", "ann");
     bob.ask_line("LOCK.ACQUIRE orders:1 bob WAIT 1500");
     fixture.await_waiters("orders:1", 1);
@@ -130,7 +133,8 @@ fn lockgate_starts_without_its_upstream_and_serves_when_it_comes() {
 #[test]
 fn a_broken_link_loses_no_waiter() {
     let fixture = Fixture::new();
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("orders:1", "ann");
     bob.send_waiting_acquire("orders:1", "bob");
     fixture.await_waiters("orders:1", 1);

@@ -147,7 +147,8 @@ fn a_waiter_whose_grant_is_not_confirmed_keeps_its_position() {
     ];
     let mut waiters = requests.map(|(key, request)| {
         assert!(ann.run(&format!("LOCK.ACQUIRE {key} ann TTL 60000")).int() > 0);
-        let (mut bob, mut cat) = (fixture.client(), other_node.wire());
+        let mut bob = fixture.client();
+        let mut cat = other_node.wire();
         bob.ask_line(request);
         eventually("bob waits", || (ann.run(&format!("LOCK.POSITION {key} bob")) == Reply::Int(1)).then_some(()));
         cat.ask_line(&format!("LOCK.ACQUIRE {key} cat TTL 60000 WAIT 60000"));
@@ -174,7 +175,9 @@ fn a_waiter_whose_grant_is_not_confirmed_keeps_its_position() {
 #[test]
 fn the_wait_for_a_confirmed_grant_ends_at_its_deadline_or_on_cancel() {
     let fixture = ReplicatedFixture::of(ServerKind::Redis70, "1");
-    let (mut ann, mut bob, mut operator) = (fixture.client(), fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
+    let mut operator = fixture.client();
     fixture.freeze(2);
     let sent_at = Instant::now();
     ann.ask_line("LOCK.ACQUIRE lock:1 ann TTL 60000 WAIT 2500");
@@ -191,7 +194,8 @@ fn the_wait_for_a_confirmed_grant_ends_at_its_deadline_or_on_cancel() {
 #[test]
 fn an_extension_and_a_guarded_write_wait_for_replicas_and_stay_in_effect_without_them() {
     let fixture = ReplicatedFixture::of(ServerKind::Redis70, "2");
-    let (mut ann, mut master) = (fixture.client(), fixture.master.side_wire());
+    let mut ann = fixture.client();
+    let mut master = fixture.master.side_wire();
     let fence = ann.run("LOCK.ACQUIRE lock:1 ann TTL 60000").int();
     assert_eq!(ann.run("LOCK.EXTEND lock:1 ann 600000"), Reply::Int(1));
     assert_eq!(ann.run(&format!("LOCK.GUARD lock:1 {fence} INCR data")), Reply::Int(1));
@@ -215,7 +219,8 @@ fn an_extension_and_a_guarded_write_wait_for_replicas_and_stay_in_effect_without
 #[test]
 fn an_unconfirmed_renewal_is_retried_until_the_last_confirmed_lease_ends() {
     let fixture = ReplicatedFixture::of(ServerKind::Redis70, "1");
-    let (mut ann, mut bob) = (fixture.lockgate.wire3(), fixture.lockgate.wire3());
+    let mut ann = fixture.lockgate.wire3();
+    let mut bob = fixture.lockgate.wire3();
     ann.run("LOCK.ACQUIRE lock:1 ann TTL 3000 KEEPALIVE").int();
     bob.run("LOCK.ACQUIRE lock:2 bob TTL 9000 KEEPALIVE").int();
     fixture.freeze(2);

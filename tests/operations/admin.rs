@@ -186,7 +186,8 @@ fn metrics_are_as_prometheus_reads_them() {
 /// Returns `/metrics` in the format that `accept` names, from a node whose names need escaping, and the address of its upstream.
 fn metrics_with_odd_names(accept: &str) -> (String, String) {
     // The upstream's address is the only label whose value is not a constant.
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("a\"b\\c");
     std::os::unix::fs::symlink(server.socket(), &socket).unwrap();
     let config = lockgate_testkit::Certificates::make(&[]);
@@ -194,7 +195,8 @@ fn metrics_with_odd_names(accept: &str) -> (String, String) {
         &["--upstream", &format!("unix://{}", socket.display()), "--admin", "127.0.0.1:0"],
         Some(&config.tls_table("")),
     );
-    let (admin, mut wire) = (Admin::of(&lockgate), lockgate.wire());
+    let admin = Admin::of(&lockgate);
+    let mut wire = lockgate.wire();
     wire.call(&["ACL", "SETUSER", "o\"d\\d", "on", ">pw", "~*", "&*", "+@all"]);
     assert_eq!(wire.call(&["AUTH", "o\"d\\d", "pw"]), b"+OK\r\n");
     assert!(wire.call(&["LOCK.ACQUIRE", "lock:\"\n\\}", "a\"n\nn", "WAIT", "1000"]).starts_with(b":"));
@@ -453,7 +455,8 @@ fn events_come_as_a_stream() {
 #[test]
 fn a_queue_whose_waiters_cannot_be_listed_says_why() {
     let (server, lockgate, admin) = start_with_admin("");
-    let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
+    let mut ann = lockgate.wire();
+    let mut bob = lockgate.wire();
     ann.acquires("orders:1", "ann");
     bob.ask_line("LOCK.ACQUIRE orders:1 bob WAIT 60000");
     let queue = || admin.get("/api/queue-status?show=1")["queues"][0].clone();
@@ -483,7 +486,8 @@ fn terraform_runs_queue_in_order() {
         let waiting: Vec<_> = contenders
             .iter()
             .map(|id| {
-                let (admin, waits) = (&admin, &waits);
+                let admin = &admin;
+                let waits = &waits;
                 let handle = scope.spawn(move || admin.ask_with("LOCK", waits, &[], &info(id)).status);
                 eventually("it waits", || match observer.run(&format!("LOCK.POSITION prod/network {id}")) {
                     Reply::Int(position) if position > 0 => Some(()),
@@ -559,7 +563,8 @@ fn the_default_database_is_the_one_that_clients_start_in() {
 fn a_rejected_event_stream_does_not_change_the_limit() {
     let (server, _lockgate, admin) = start_with_admin("");
     let open = |wanted: &str| {
-        let (mut stream, mut status) = (admin.open("GET", "/api/events", &[], ""), String::new());
+        let mut stream = admin.open("GET", "/api/events", &[], "");
+        let mut status = String::new();
         stream.read_line(&mut status).unwrap();
         status.contains(wanted).then_some(stream)
     };

@@ -80,7 +80,8 @@ fn learn_tells_the_locks_of_all_libraries_from_a_cache_and_other_data() {
     let found = json(&child.wait_with_output().unwrap());
     let found: BTreeSet<&str> = found.iter().map(|family| family["match"].as_str().unwrap()).collect();
     let right = found.intersection(&locks).count() as f64;
-    let (precision, recall) = (right / found.len() as f64, right / locks.len() as f64);
+    let precision = right / found.len() as f64;
+    let recall = right / locks.len() as f64;
     println!("precision {precision:.2}, recall {recall:.2} over {} families of locks", locks.len());
     assert!(precision >= 0.95 && recall >= 0.95, "found {found:?}\nof {locks:?}");
 }
@@ -159,7 +160,8 @@ fn top_on_a_terminal_shows_what_changes_and_ends_with_q() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut out, screen) = (child.stdout.take().unwrap(), std::sync::Arc::new(std::sync::Mutex::new(String::new())));
+    let mut out = child.stdout.take().unwrap();
+    let screen = std::sync::Arc::new(std::sync::Mutex::new(String::new()));
     let reported = screen.clone();
     let reader = std::thread::spawn(move || {
         let mut chunk = [0; 4096];

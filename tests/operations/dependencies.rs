@@ -73,7 +73,8 @@ fn every_package_is_public_and_free_to_give_away() {
     let packages = reported["packages"].as_array().unwrap();
     assert!(packages.len() > 100, "{} packages", packages.len());
     for package in packages.iter().filter(|package| !package["source"].is_null()) {
-        let (name, licence) = (&package["name"], package["license"].as_str().unwrap_or_default());
+        let name = &package["name"];
+        let licence = package["license"].as_str().unwrap_or_default();
         assert_eq!(package["source"], REGISTRY, "{name}");
         assert!(is_allowed(licence), "{name} is under '{licence}'");
     }

@@ -255,7 +255,9 @@ struct Block {
 }
 
 fn blocks(text: &str) -> Vec<Block> {
-    let (mut found, mut open, mut above) = (Vec::new(), None::<Block>, "");
+    let mut found = Vec::new();
+    let mut open = None::<Block>;
+    let mut above = "";
     for line in text.lines() {
         match (&mut open, line.strip_prefix("```")) {
             (Some(_), Some(_)) => {
@@ -342,7 +344,8 @@ fn assert_no_lock_is_held(lockgate: &Lockgate, page: &str) {
 #[test]
 fn the_recipe_for_ci_starts_a_node_that_grants_locks() {
     let blocks = blocks(&read(&tools::source_dir().join("docs/start/tutorials/ci.md")));
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let listen = format!("unix://{}/s", folder.path().display());
     let as_here = |text: &str| text.replace("redis://127.0.0.1:6379", &server.url()).replace("127.0.0.1:7379", &listen);
     std::fs::write(folder.path().join(blocks[0].file.as_ref().unwrap()), as_here(&blocks[0].text)).unwrap();
@@ -392,8 +395,10 @@ fn run_shell_line(line: &str, folder: &Path, variables: &[(&str, &str)]) -> (Opt
 
 #[test]
 fn the_crontab_line_and_the_ci_job_of_the_shell_tutorial_work() {
-    let (fixture, folder) = (Fixture::new(), tempfile::tempdir().unwrap());
-    let (folder, programs) = (folder.path(), folder.path().to_str().unwrap());
+    let fixture = Fixture::new();
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let programs = folder.to_str().unwrap();
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_lockgate"), folder.join("lockgate")).unwrap();
     for program in ["report", "migrate.sh", "deploy.sh"] {
         std::os::unix::fs::symlink("/bin/echo", folder.join(program)).unwrap();
@@ -421,7 +426,8 @@ fn the_crontab_line_and_the_ci_job_of_the_shell_tutorial_work() {
 /// The program is built as an example of the package, with the dependencies of the tests.
 #[test]
 fn the_rust_tutorial_works_and_its_dropped_lock_is_released_at_the_end_of_main() {
-    let (root, fixture) = (tools::source_dir(), Fixture::new());
+    let root = tools::source_dir();
+    let fixture = Fixture::new();
     let blocks = blocks(&read(&root.join("docs/start/tutorials/rust.md")));
     assert_eq!(blocks[0].text, read(&root.join("clients/rust/examples/tutorial.rs")));
     let mut program = Command::new(tools::example("tutorial"));
@@ -446,7 +452,8 @@ fn the_examples_of_the_readme_work_on_a_held_lock() {
     let server = RedisServer::start();
     let flags = format!("--upstream {}", example.replace("redis://10.0.0.5:6379", &server.url()).replace('\'', ""));
     let lockgate = Lockgate::serve(&flags.split(' ').collect::<Vec<_>>(), None);
-    let (mut wire, port) = (lockgate.wire3(), lockgate.port().to_string());
+    let mut wire = lockgate.wire3();
+    let port = lockgate.port().to_string();
 
     server.wire().run("SET lock:a carol EX 600");
     let python = Command::new(tools::target_dir().join("test-venv/bin/python")).args(["-c", TRY_LOCK, &port]).output();
@@ -461,7 +468,8 @@ fn the_examples_of_the_readme_work_on_a_held_lock() {
     let number = |child: std::process::Child| -> u64 {
         String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap().trim().parse().unwrap()
     };
-    let (ann, bob) = (number(start(&lines[0])), start(&lines[1]));
+    let ann = number(start(&lines[0]));
+    let bob = start(&lines[1]);
     lockgate_testkit::eventually("bob waits", || {
         (wire.run("LOCK.POSITION orders:1 bob") == lockgate_testkit::Reply::Int(1)).then_some(())
     });

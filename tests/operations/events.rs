@@ -163,7 +163,8 @@ fn expiries_of_locks_older_than_the_subscription_are_published() {
 fn a_lock_that_was_deleted_around_lockgate_has_not_expired() {
     let fixture = Fixture::new();
     let mut subscriber = EventSubscriber::subscribe(&fixture.lockgate, "SUBSCRIBE lockgate:events");
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     assert!(ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000").int() > 0);
     subscriber.expect_event("acquired", json!({"owner": "ann"}));
     assert_eq!(fixture.direct_client().run("DEL orders:1"), Reply::Int(1));
@@ -175,7 +176,8 @@ fn a_lock_that_was_deleted_around_lockgate_has_not_expired() {
 fn a_lock_that_is_released_at_another_node_has_not_expired() {
     let fixture = MultiNodeFixture::start_with(ServerKind::Redis70, 2, "");
     let mut subscriber = EventSubscriber::subscribe(&fixture.nodes[0], "SUBSCRIBE lockgate:events");
-    let (mut here, mut there) = (fixture.nodes[0].wire(), fixture.nodes[1].wire());
+    let mut here = fixture.nodes[0].wire();
+    let mut there = fixture.nodes[1].wire();
     assert!(here.run("LOCK.ACQUIRE orders:1 ann TTL 4000").int() > 0);
     subscriber.expect_event("acquired", json!({"key": "orders:1"}));
     assert_eq!(there.run("LOCK.RELEASE orders:1 ann"), Reply::Int(1));
@@ -190,7 +192,8 @@ fn a_lock_that_is_released_at_another_node_has_not_expired() {
 fn a_deadlock_and_a_lost_lock_are_told() {
     let fixture = Fixture::new();
     let mut subscriber = EventSubscriber::subscribe(&fixture.lockgate, "SUBSCRIBE lockgate:events");
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     assert!(ann.run("LOCK.ACQUIRE a ann TTL 60000 KEEPALIVE").int() > 0);
     assert!(bob.run("LOCK.ACQUIRE b bob TTL 60000").int() > 0);
     ann.ask_line("LOCK.ACQUIRE b ann WAIT 60000");

@@ -95,7 +95,8 @@ fn wait_for_exit(mut child: Child) -> (Option<i32>, String) {
     if status.is_none() {
         let _ = child.kill();
     }
-    let (mut out, mut err) = (String::new(), String::new());
+    let mut out = String::new();
+    let mut err = String::new();
     child.stdout.take().unwrap().read_to_string(&mut out).unwrap();
     child.stderr.take().unwrap().read_to_string(&mut err).unwrap();
     (status.unwrap_or_else(|| panic!("it did not end: {out}{err}")).code(), out + &err)
@@ -290,7 +291,8 @@ fn an_empty_key_is_a_usage_error() {
 #[test]
 fn control_characters_are_never_echoed() {
     let fixture = Fixture::new();
-    let (url, key) = (format!("redis://{}", fixture.lockgate.addr()), "a\x1b[2J\u{9b}b");
+    let url = format!("redis://{}", fixture.lockgate.addr());
+    let key = "a\x1b[2J\u{9b}b";
     let run = |options: &[&str], command: &[&str]| {
         let mut exec = Command::new(binary());
         let output =

@@ -36,7 +36,8 @@ on_each_server!(each_trouble_of_the_upstream_shows_and_passes);
 fn each_trouble_of_the_upstream_shows_and_passes(kind: ServerKind) {
     let server = RedisServer::start_with(kind, &[]);
     let lockgate = Lockgate::for_server_with(&server, &format!("{FAST_HEALTH_CHECKS}[nodes]\nheartbeat = '100ms'\n"));
-    let (mut wire, mut direct) = (lockgate.wire3(), server.wire());
+    let mut wire = lockgate.wire3();
+    let mut direct = server.wire();
     assert_eq!(await_health(&mut wire, "ok", &[]), 100);
     let reported = wire.run("LOCK.HEALTH");
     assert_eq!(reported.field("role").text(), "master");
@@ -65,7 +66,9 @@ fn a_backup_is_not_counted_as_a_replica() {
     // The delay keeps the backup waiting, and listed as a replica.
     let server = RedisServer::start_with(ServerKind::Redis70, &["--repl-diskless-sync-delay", "600"]);
     let lockgate = Lockgate::for_server_with(&server, FAST_HEALTH_CHECKS);
-    let (mut wire, mut backup, mut direct) = (lockgate.wire3(), server.wire(), server.wire());
+    let mut wire = lockgate.wire3();
+    let mut backup = server.wire();
+    let mut direct = server.wire();
     backup.run("REPLCONF capa eof");
     backup.run("REPLCONF rdb-only 1");
     backup.ask_line("SYNC");
@@ -92,7 +95,8 @@ fn fewer_replicas_than_the_master_needs_for_writes_cost_points(kind: ServerKind)
     let server = RedisServer::start_with(kind, &[]);
     let lockgate = Lockgate::for_server_with(&server, FAST_HEALTH_CHECKS);
     let _replica = start_one_of_two_replicas(&server);
-    let (mut wire, mut direct) = (lockgate.wire3(), server.side_wire());
+    let mut wire = lockgate.wire3();
+    let mut direct = server.side_wire();
     assert_eq!(await_health(&mut wire, "degraded", &["min_replicas"]), 60);
     assert!(wire.run("SET k v").is_error("NOREPLICAS"));
     direct.run("CONFIG SET min-replicas-to-write 1");
@@ -345,7 +349,8 @@ fn a_quorum_is_scored_by_master_and_is_ready_with_any_majority() {
     let mut masters = [(); 3].map(|()| RedisServer::start());
     let addresses = masters.each_ref().map(|master| master.addr().to_string());
     let lockgate = with_admin(&format!("redis-quorum://{}", addresses.join(",")), FAST_HEALTH_CHECKS);
-    let (admin, mut wire) = (Admin::of(&lockgate), lockgate.wire3());
+    let admin = Admin::of(&lockgate);
+    let mut wire = lockgate.wire3();
     await_master_health(&lockgate, "ok", &masters, ["ok"; 3]);
     eventually("a lock is granted", || {
         matches!(wire.run("LOCK.ACQUIRE k ann TTL 600000"), Reply::Int(_)).then_some(())
@@ -391,7 +396,8 @@ fn a_cluster_is_scored_by_master_and_listed_in_one_page() {
     assert!(report["reasons"].to_string().contains(&cluster.servers[2].addr().to_string()), "{report}");
     assert_eq!(admin.ask("GET", "/readyz").status, 200);
     assert!(!lockgate.wire().run("LOCK.PROFILE").items().is_empty());
-    let (history, known) = (admin.get("/api/history").to_string(), admin.get("/api/locks?scan=false"));
+    let history = admin.get("/api/history").to_string();
+    let known = admin.get("/api/locks?scan=false");
     assert!(history.matches("acquired").count() == 3 && history.contains("cannot reach the master"), "{history}");
     assert!(known["locks"].as_array().unwrap().len() == 2 && known["gaps"].to_string().contains("is down"), "{known}");
     // The last master still replies, but without a majority it serves no keys.

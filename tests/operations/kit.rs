@@ -356,7 +356,8 @@ fn backups_are_encrypted_uploaded_and_restored() {
 #[test]
 fn it_is_installed_as_a_package_and_removed() {
     let folder = tempfile::tempdir().unwrap();
-    let (root, binary) = (folder.path().join("root"), env!("CARGO_BIN_EXE_lockgate"));
+    let root = folder.path().join("root");
+    let binary = env!("CARGO_BIN_EXE_lockgate");
     let install = || {
         let mut install = Command::new(tools::source_dir().join("scripts/install.sh"));
         install.env("DESTDIR", &root).env("PREFIX", "/usr/local");
@@ -388,7 +389,8 @@ fn it_is_installed_as_a_package_and_removed() {
     let unpacked = folder.path().join("unpacked");
     run(Command::new("dpkg-deb").arg("--extract").arg(&package).arg(&unpacked));
     // Verify the systemd units, with their paths pointing to the unpacked binary.
-    let (there, units) = (unpacked.join("usr/bin/lockgate"), files(&unpacked.join("usr/lib/systemd/system"), ""));
+    let there = unpacked.join("usr/bin/lockgate");
+    let units = files(&unpacked.join("usr/lib/systemd/system"), "");
     assert_eq!(units.len(), 3);
     for unit in &units {
         let text = std::fs::read_to_string(unit).unwrap();

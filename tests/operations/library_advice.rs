@@ -53,7 +53,8 @@ fn run(arguments: &[&str], config: &str, traffic: impl FnOnce()) -> String {
 /// The report on `traffic`.
 fn learn(flags: &[&str], config: &str, traffic: impl Fn(&mut Wire)) -> String {
     let server = RedisServer::start();
-    let (url, mut client) = (server.url(), server.wire());
+    let url = server.url();
+    let mut client = server.wire();
     run(&[&["learn", "--duration", "2s", "--connect", &url], flags].concat(), config, || {
         eventually("it watches", || client.run("CLIENT LIST").text().contains("cmd=monitor").then_some(()));
         traffic(&mut client);

@@ -63,7 +63,8 @@ impl LockgateProcess {
         command.arg("serve").args(arguments).envs(variables.iter().copied());
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("starts");
         let log = Arc::new(Mutex::new(String::new()));
-        let (heard, stderr) = (Arc::clone(&log), child.stderr.take().expect("piped"));
+        let heard = Arc::clone(&log);
+        let stderr = child.stderr.take().expect("piped");
         std::thread::spawn(move || {
             for line in BufReader::new(stderr).lines().map_while(Result::ok) {
                 let mut log = heard.lock().expect("not poisoned");
@@ -431,7 +432,8 @@ fn sighup_changes_the_log_level_and_keeps_the_old_configuration_when_the_new_is_
     let file = folder.path().join("lockgate.toml");
     let write = |text: &str| std::fs::write(&file, text).expect("writes");
     write("[log]\nlevel = 'info'");
-    let (path, data) = (file.display().to_string(), folder.path().join("data").display().to_string());
+    let path = file.display().to_string();
+    let data = folder.path().join("data").display().to_string();
     let lockgate =
         LockgateProcess::with(&["--config", &path, "--listen", "127.0.0.1:0"], &[("LOCKGATE_DATA_DIR", &data)]);
 
@@ -520,7 +522,8 @@ fn an_address_in_use_is_refused_and_named() {
 
 #[test]
 fn two_lockgates_do_not_share_an_address_by_accident() {
-    let (one, two) = (folder(), folder());
+    let one = folder();
+    let two = folder();
     let first = LockgateProcess::in_folder(one.path());
     let data = two.path().display().to_string();
     let second = run_expecting_failure(&["--listen", &first.address], &[("LOCKGATE_DATA_DIR", &data)]);

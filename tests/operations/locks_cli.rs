@@ -98,7 +98,8 @@ fn a_table_of_locks_is_imported_and_later_fences_come_after_it() {
 
 #[test]
 fn import_reads_a_file() {
-    let (fixture, folder) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let fixture = Fixture::new();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("locks.jsonl");
     let missing = locks(&fixture, &["import", file.to_str().unwrap()], b"");
     assert_eq!(missing.status.code(), Some(1));
@@ -121,7 +122,8 @@ fn an_endless_line_ends_an_import_and_the_check_of_an_audit_log() {
 #[test]
 fn force_gives_the_lock_to_the_next_waiter() {
     let fixture = Fixture::new();
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000");
     bob.send_waiting_acquire("orders:1", "bob");
     fixture.await_waiters("orders:1", 1);

@@ -126,7 +126,8 @@ fn the_server_answers_as_the_file_says() {
     ann.run("LOCK.ACQUIRE pool ann LIMIT 2 TTL 600000");
     let _waiting = [enqueue(&lockgate, "bob"), enqueue(&lockgate, "cat")];
     let token = [("authorization", "Bearer s3cret")];
-    let (mut asked, mut cases) = (BTreeSet::new(), Vec::new());
+    let mut asked = BTreeSet::new();
+    let mut cases = Vec::new();
     let mut ask = |method: &str, path: &str, with: &str, body: &str, status: u16| {
         asked.insert((method.to_owned(), path.to_owned()));
         let target =

@@ -52,7 +52,8 @@ fn markup_is_escaped_and_forcing_a_lock_needs_the_token() {
 
 #[test]
 fn the_password_of_redis_is_asked_for_once_and_a_wrong_one_is_called_wrong() {
-    let (server, password) = (RedisServer::start(), "pä€s:1");
+    let server = RedisServer::start();
+    let password = "pä€s:1";
     server.wire().call(&["CONFIG", "SET", "requirepass", password]);
     run_scenario_on("password", &server, &server.url().replace("://", &format!("://:{password}@")), "", password);
 }

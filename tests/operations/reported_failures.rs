@@ -33,7 +33,8 @@ fn assert_fails(command: &mut Command, expected: &str) {
 
 #[track_caller]
 fn assert_check_and_start_fail(variable: &str, value: impl AsRef<OsStr>, expected: &str) {
-    let (server, value) = (RedisServer::start(), value.as_ref());
+    let server = RedisServer::start();
+    let value = value.as_ref();
     for mut command in [lockgate(&["config", "check"]), serve()] {
         assert_fails(command.args(["--upstream", &server.url()]).env(variable, value), expected);
     }
@@ -50,7 +51,8 @@ fn serve_users(server: &RedisServer, folder: &Path) -> (Lockgate, Wire, PathBuf)
 
 #[test]
 fn a_zero_byte_in_the_acl_file_is_an_error_with_its_line() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let (node, mut admin, file) = serve_users(&server, folder.path());
     let expected = "users.acl:2 has a zero byte";
     // Zero bytes that begin in a comment would make the lines that they overwrite part of it.
@@ -67,7 +69,8 @@ fn a_zero_byte_in_the_acl_file_is_an_error_with_its_line() {
 
 #[test]
 fn acl_save_keeps_a_file_that_it_cannot_read() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let (_node, mut admin, file) = serve_users(&server, folder.path());
     let incomplete_utf16 = b"\xff\xfe#\0 \0a\0\n";
     std::fs::write(&file, incomplete_utf16).unwrap();
@@ -79,7 +82,8 @@ fn acl_save_keeps_a_file_that_it_cannot_read() {
 
 #[test]
 fn a_reload_warns_of_an_acl_file_that_has_become_empty() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let (node, _admin, file) = serve_users(&server, folder.path());
     std::fs::write(&file, "").unwrap();
     tools::signal(node.pid(), Signal::SIGHUP);
@@ -110,7 +114,8 @@ fn an_unreadable_rotated_audit_log_does_not_begin_a_new_chain() {
 
 #[test]
 fn a_successor_that_cannot_open_the_audit_log_refuses_locks_until_it_can() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.jsonl");
     let config = format!("audit = {{ file = '{}', on_failure = 'refuse' }}", file.display());
     let old = Lockgate::for_server_with(&server, &config);
@@ -146,7 +151,8 @@ fn no_embedded_server_starts_beside_one_whose_process_cannot_be_found() {
 
 #[test]
 fn a_notification_or_socket_of_systemd_that_fails_is_logged() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let missing = folder.path().join("notify");
     let variables = [("NOTIFY_SOCKET", missing.to_str().unwrap()), ("LISTEN_FDS", "1")];
     let node = Lockgate::serve_with_env("127.0.0.1:0", &["--upstream", &server.url()], None, &variables);

@@ -77,7 +77,8 @@ fn during_an_outage_status_fails_and_says_what_is_unknown_and_since_when() {
 #[test]
 fn status_and_top_show_freezes_their_waiters_and_standbys_on_all_nodes() {
     let nodes = MultiNodeFixture::start(2);
-    let (node, mut admin) = (&nodes.nodes[0], nodes.client(0));
+    let node = &nodes.nodes[0];
+    let mut admin = nodes.client(0);
     admin.acquires("held", "ann");
     admin.acquires("leader", "ann");
     assert_eq!(admin.call(&["LOCK.FREEZE", "*", "move\x1b[2J\nnow"]), b"+OK\r\n");
@@ -92,7 +93,8 @@ fn status_and_top_show_freezes_their_waiters_and_standbys_on_all_nodes() {
         assert!(code == Some(0) && text.contains(part), "{part} in {text}");
     }
     let found: Value = serde_json::from_str(&status(node, &["--json"]).1).unwrap();
-    let (first, contended) = (&found["freezes"][0], &found["contended"][0]);
+    let first = &found["freezes"][0];
+    let contended = &found["contended"][0];
     let figures = json!([found["locks"], found["waiters"], first["reason"], first["waiters"], contended["key"]]);
     assert_eq!(figures, json!([2, 3, "move\x1b[2J\nnow", 2, "free"]), "{found}");
     assert_eq!(found["contended"].as_array().unwrap().len(), 2, "standbys are no contention: {found}");

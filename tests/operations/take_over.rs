@@ -135,7 +135,8 @@ fn waiters_keep_their_positions_in_the_successor() {
         });
         client
     };
-    let (mut bob, mut cat) = (waits("bob"), waits("cat"));
+    let mut bob = waits("bob");
+    let mut cat = waits("cat");
     let new = successor(&mut old, &server, "[nodes]\nid = 'north'\n");
     for client in [&mut bob, &mut cat] {
         assert_eq!(client.read_until_closed(TIMEOUT), Ok(vec![]), "a call that is to be asked again has no answer");
@@ -151,7 +152,8 @@ fn waiters_keep_their_positions_in_the_successor() {
         });
         client
     };
-    let (mut cat, mut bob) = (asks("cat"), asks("bob"));
+    let mut cat = asks("cat");
+    let mut bob = asks("bob");
     assert_eq!(new.wire().run("LOCK.POSITION orders:1 bob"), Reply::Int(1));
     assert_eq!(ann.run("DEL orders:1"), Reply::Int(1));
     assert!(bob.expect_grant() > fence);
@@ -167,8 +169,10 @@ fn exec(node: &Lockgate, script: &str) -> Child {
 
 #[test]
 fn a_command_under_a_lock_runs_on_and_who_waits_for_it_waits_on() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
-    let (started_at, over) = (folder.path().join("begun"), folder.path().join("over"));
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let started_at = folder.path().join("begun");
+    let over = folder.path().join("over");
     let mut node = Lockgate::for_server(&server);
     let works = format!("touch {}; while [ ! -e {} ]; do sleep 0.05; done", started_at.display(), over.display());
     let works = exec(&node, &works);
@@ -233,7 +237,8 @@ fn a_client_that_asked_for_notices_is_told_where_to_go_and_has_time_to() {
 
 #[test]
 fn the_audit_goes_on_in_the_next_process_without_a_gap() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.jsonl");
     let config = format!("[audit]\nfile = '{}'\n", file.display());
     let mut node = Lockgate::for_server_with(&server, &config);
@@ -250,12 +255,14 @@ fn the_audit_goes_on_in_the_next_process_without_a_gap() {
 
 #[test]
 fn systemd_can_hand_it_the_socket_and_is_told_when_it_is_ready() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     // Duplicate the socket without `CLOEXEC`, so that the child inherits it.
     let inherited = fcntl(&listener, FcntlArg::F_DUPFD(10)).unwrap();
-    let (notices, position) = (folder.path().join("notify"), listener.as_raw_fd());
+    let notices = folder.path().join("notify");
+    let position = listener.as_raw_fd();
     assert_ne!(inherited, position);
     let heard = std::os::unix::net::UnixDatagram::bind(&notices).unwrap();
     heard.set_read_timeout(Some(TIMEOUT)).unwrap();

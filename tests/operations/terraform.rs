@@ -31,8 +31,10 @@ fn start_node_at(upstream: &str, store: &str) -> Lockgate {
 /// head of each request.
 fn start_state_server() -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, heads) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
-    let (recorded, mut state) = (heads.clone(), Vec::new());
+    let address = listener.local_addr().unwrap();
+    let heads = Arc::new(Mutex::new(Vec::new()));
+    let recorded = heads.clone();
+    let mut state = Vec::new();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok).map(BufReader::new) {
             let mut head = String::new();
@@ -87,7 +89,8 @@ fn run_program(program: &Path, node: &Lockgate, lock_query: &str, arguments: &st
 }
 
 fn assert_two_runs_share_one_state(program: &Path) {
-    let (server, (address, heads)) = (RedisServer::start(), start_state_server());
+    let server = RedisServer::start();
+    let (address, heads) = start_state_server();
     let node = start_node(&server, &format!("state_url = 'http://gitlab:server-secret@{address}/state'"));
     let output = std::thread::scope(|scope| {
         let runs = [(); 2].map(|()| scope.spawn(|| run_program(program, &node, "?wait=2m", APPLY)));
@@ -110,9 +113,12 @@ fn opentofu_works_with_a_state_server_that_checks_lock_ids() {
 }
 
 fn assert_nothing_is_applied_after_a_refusal(program: &Path) {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
-    let (states, moved) = (folder.path().join("states"), folder.path().join("moved"));
-    let (node, other_server) = (start_node(&server, &format!("state_dir = {states:?}")), RedisServer::start());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let states = folder.path().join("states");
+    let moved = folder.path().join("moved");
+    let node = start_node(&server, &format!("state_dir = {states:?}"));
+    let other_server = RedisServer::start();
     let strict = start_node(&other_server, &format!("state_dir = {states:?}\n[failover]\nstrict = true"));
     for (lock_query, expected) in [("?ttl=6h", "ttl=6h is longer than the 2h"), ("", "add a ttl that outlasts the run")]
     {
@@ -148,7 +154,8 @@ fn opentofu_applies_nothing_without_its_state_or_its_lease() {
 
 /// Whether the lock of the run `live` is still held after `force-unlock` with `id`.
 fn is_held_after_force_unlock(program: &Path, id: &str) -> bool {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let node = start_node(&server, &format!("state_dir = {:?}", folder.path()));
     let admin = Admin::of(&node);
     assert_eq!(admin.ask_with("LOCK", STATE, &TOKEN, r#"{"ID":"live"}"#).status, 200);
@@ -171,10 +178,12 @@ fn opentofu_cannot_force_unlock_with_a_wrong_id() {
 
 #[test]
 fn a_lock_lasts_until_it_is_unlocked_or_for_its_ttl_whatever_the_limits_say() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let rule = "[[lock_keys]]\nmatch = 'terraform:short'\nmax_ttl = '50ms'\nmax_hold = '50ms'";
     let node = start_node(&server, &format!("state_dir = {:?}\n{rule}", folder.path()));
-    let (admin, mut direct) = (Admin::of(&node), server.wire());
+    let admin = Admin::of(&node);
+    let mut direct = server.wire();
     assert_eq!(node.wire().run("LOCK.CONFIG SET default_ttl 50ms max_ttl 50ms").text(), "OK");
     let ask = |method: &str, path: &str, id: &str| {
         admin.ask_with(method, path, &[("authorization", "Bearer admin-token")], &format!(r#"{{"ID":"{id}"}}"#)).status
@@ -203,7 +212,8 @@ fn a_lock_lasts_until_it_is_unlocked_or_for_its_ttl_whatever_the_limits_say() {
 
 #[test]
 fn a_lock_without_a_ttl_is_restored_after_a_restart_of_redis() {
-    let (mut server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let mut server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let node = start_node(&server, &format!("state_dir = {:?}", folder.path()));
     let lock = |id: &str| Admin::of(&node).ask_with("LOCK", STATE, &TOKEN, &format!(r#"{{"ID":"{id}"}}"#)).status;
     assert_eq!(lock("one"), 200);
@@ -214,7 +224,8 @@ fn a_lock_without_a_ttl_is_restored_after_a_restart_of_redis() {
 
 #[test]
 fn on_a_quorum_a_lock_must_name_a_ttl_within_the_limit() {
-    let (quorum, folder) = (Quorum::start(), tempfile::tempdir().unwrap());
+    let quorum = Quorum::start();
+    let folder = tempfile::tempdir().unwrap();
     let addresses: Vec<String> = quorum.masters.iter().map(|master| master.addr().to_string()).collect();
     let rule = "[[lock_keys]]\nmatch = 'terraform:short'\nmax_hold = '10m'";
     let store = format!("state_dir = {:?}\n{rule}", folder.path());
@@ -233,8 +244,10 @@ fn on_a_quorum_a_lock_must_name_a_ttl_within_the_limit() {
 
 #[test]
 fn a_folder_that_cannot_be_written_is_refused_at_once() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
-    let (file, link) = (folder.path().join("file"), folder.path().join("link"));
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("file");
+    let link = folder.path().join("link");
     std::fs::write(&file, "").unwrap();
     std::os::unix::fs::symlink(folder.path().join("nowhere"), &link).unwrap();
     let run = |arguments: &[&str], states: &Path| {
@@ -266,7 +279,8 @@ fn a_folder_that_cannot_be_written_is_refused_at_once() {
 
 #[test]
 fn only_the_holder_of_the_lock_changes_the_state() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let node = start_node(&server, &format!("state_dir = '{}/states'", folder.path().display()));
     let admin = Admin::of(&node);
     let large = format!("[{}1]", "1,".repeat(2 << 20));
@@ -298,9 +312,11 @@ fn only_the_holder_of_the_lock_changes_the_state() {
 
 #[test]
 fn the_token_allows_states_and_nothing_else() {
-    let (server, (address, _)) = (RedisServer::start(), start_state_server());
+    let server = RedisServer::start();
+    let (address, _) = start_state_server();
     let node = start_node(&server, &format!("state_url = 'http://gitlab:wrong-secret@{address}/state'"));
-    let (admin, mut wire) = (Admin::of(&node), node.wire());
+    let admin = Admin::of(&node);
+    let mut wire = node.wire();
     wire.acquires("deploy", "ann");
     assert_eq!(admin.ask("GET", STATE).status, 401);
     for (method, path) in

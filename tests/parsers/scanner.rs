@@ -235,7 +235,8 @@ fn requests_in(
 ) -> (Vec<(usize, RequestFrame)>, Option<ProtocolError>) {
     let mut scanner = RequestScanner::new();
     let mut frames = Vec::new();
-    let (mut from, mut end) = (0, 0);
+    let mut from = 0;
+    let mut end = 0;
     for chunk_len in chunk_lens {
         end += chunk_len;
         loop {
@@ -263,7 +264,8 @@ fn request_ends_when_streamed(
 ) -> (Vec<(usize, u32)>, Option<ProtocolError>) {
     let mut scanner = RequestScanner::new();
     let mut ends = Vec::new();
-    let (mut from, mut end) = (0, 0);
+    let mut from = 0;
+    let mut end = 0;
     for chunk_len in chunk_lens {
         end += chunk_len;
         while from < end {
@@ -460,7 +462,9 @@ fn mutated_replies_end_where_redis_protocol_says() {
 /// Asserts that the fast `scan` counts the same frames as scanning them one by one.
 fn assert_scan_agrees(input: &[u8], whole: &(Vec<(usize, ReplySummary)>, bool), cuts: Vec<usize>, context: &str) {
     let mut scanner = ReplyScanner::new();
-    let (mut from, mut frames, mut is_refused) = (0, 0, false);
+    let mut from = 0;
+    let mut frames = 0;
+    let mut is_refused = false;
     for chunk_len in cuts {
         match scanner.scan(&input[from..from + chunk_len], u32::MAX) {
             Ok(scan) => frames += scan.complete_frames as usize,

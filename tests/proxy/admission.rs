@@ -84,7 +84,8 @@ fn a_password_that_is_taken_away_lets_in_whoever_is_there(kind: ServerKind) {
     let (server, lockgate) = &start(kind);
     let mut admin = server.wire();
     assert!(is_ok(&admin.run("CONFIG SET requirepass pw")));
-    let (mut early, mut silent) = (lockgate.wire(), lockgate.wire());
+    let mut early = lockgate.wire();
+    let mut silent = lockgate.wire();
     assert!(early.run("GET k").is_error("NOAUTH"), "{kind:?}");
     assert!(no_password(&mut admin));
     assert!(is_ok(&early.run("SET k v")), "{kind:?}: it stood before");

@@ -50,7 +50,8 @@ fn long_owners_and_meta_are_refused_before_anything_is_kept() {
     let server = RedisServer::start();
     let lockgate = Lockgate::for_server(&server);
     let mut wire = lockgate.wire();
-    let (fits, long) = ("o".repeat(1 << 10), "o".repeat((1 << 10) + 1));
+    let fits = "o".repeat(1 << 10);
+    let long = "o".repeat((1 << 10) + 1);
     assert!(wire.call(&["LOCK.ACQUIRE", KEY, &fits, "META", &"m".repeat(4 << 10)]).starts_with(b":"));
     assert_eq!(wire.call(&["LOCK.RELEASE", KEY, &fits]), b":1\r\n");
     for args in [
@@ -148,7 +149,8 @@ fn all_that_waiting_calls_keep_has_a_bound() {
 fn a_client_that_never_reads_is_closed_at_the_output_buffer_and_its_neighbours_go_on() {
     let server = RedisServer::start();
     let lockgate = Lockgate::for_server_with(&server, "workers = 1\n[limits]\noutput_buffer = \"1mb\"\n");
-    let (mut neighbour, mut greedy) = (lockgate.wire(), lockgate.wire());
+    let mut neighbour = lockgate.wire();
+    let mut greedy = lockgate.wire();
     // Each reply is just below the size that moves a client to a dedicated link. Together they exceed the socket buffers and the output
     // limit.
     assert_eq!(neighbour.call(&[&b"SET"[..], b"long", &vec![b'v'; 250_000]]), b"+OK\r\n");
@@ -163,7 +165,8 @@ fn a_client_that_never_reads_is_closed_at_the_output_buffer_and_its_neighbours_g
 fn a_client_that_reads_late_gets_every_byte_and_costs_no_more_than_a_few_replies() {
     let server = RedisServer::start();
     let lockgate = Lockgate::for_server_with(&server, "workers = 1\n");
-    let (mut neighbour, mut late) = (lockgate.wire(), lockgate.wire());
+    let mut neighbour = lockgate.wire();
+    let mut late = lockgate.wire();
     let value = vec![b'v'; 900_000];
     assert_eq!(neighbour.call(&[&b"SET"[..], b"long", &value]), b"+OK\r\n");
     let before = tools::resident_bytes(lockgate.pid());
@@ -255,7 +258,8 @@ fn replies_that_wait_for_all_clients_together_have_a_bound_and_a_neighbour_is_se
 fn a_long_client_name_is_truncated() {
     let server = RedisServer::start();
     let lockgate = Lockgate::for_server(&server);
-    let (name, kept) = ("n".repeat(1 << 20), "n".repeat(4 << 10));
+    let name = "n".repeat(1 << 20);
+    let kept = "n".repeat(4 << 10);
     let before = tools::resident_bytes(lockgate.pid());
     let mut all: Vec<Wire> = (0..40).map(|_| lockgate.wire()).collect();
     for wire in &mut all {

@@ -73,7 +73,8 @@ fn proxy_headers_from_untrusted_peers_are_not_accepted() {
 
 #[test]
 fn a_header_comes_before_a_handshake() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&[]);
     let lockgate = Lockgate::for_server_with(&server, &(TRUST_LOCAL_PROXY.to_owned() + &certificates.tls_table("")));
     let client = certificates.client_config(None);
     let mut wire =

@@ -98,7 +98,8 @@ fn a_whole_transaction_needs_no_link_of_its_own_and_never_leaves_a_shared_one_in
     let transaction = ["MULTI", "INCR k", "EXEC"].map(|line| command(&Vec::from_iter(line.split(' ')))).concat();
     let server = RedisServer::start();
     let node = Lockgate::for_server_with(&server, "workers = 1\nlinks.own_max = 1");
-    let (mut subscriber, mut ann) = (node.wire(), node.wire());
+    let mut subscriber = node.wire();
+    let mut ann = node.wire();
     subscriber.run("SUBSCRIBE news");
     ann.send(&transaction.repeat(2));
     assert_eq!(ann.frames(6), b"+OK\r\n+QUEUED\r\n*1\r\n:1\r\n+OK\r\n+QUEUED\r\n*1\r\n:2\r\n");
@@ -107,7 +108,8 @@ fn a_whole_transaction_needs_no_link_of_its_own_and_never_leaves_a_shared_one_in
     let arguments = ["--rename-command", "EXEC", "", "--rename-command", "COMMAND", ""];
     let server = RedisServer::start_with(ServerKind::Redis70, &arguments);
     let node = Lockgate::for_server_with(&server, "workers = 1\nlinks.shared = 1");
-    let (mut ann, mut bob) = (node.wire(), node.wire());
+    let mut ann = node.wire();
+    let mut bob = node.wire();
     assert_eq!(bob.run("SET k 1").text(), "OK");
     ann.send(&transaction);
     assert!(!ann.read_until_closed(TIMEOUT).unwrap().ends_with(b":2\r\n"));

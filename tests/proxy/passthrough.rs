@@ -31,8 +31,8 @@ fn with_an_undisturbed_neighbour<T>(fixture: &Fixture, pause_max: Duration, duri
         }
         longest
     };
-    let (clients, bypasses) =
-        ([fixture.client(), fixture.client()], [fixture.direct_client(), fixture.direct_client()]);
+    let clients = [fixture.client(), fixture.client()];
+    let bypasses = [fixture.direct_client(), fixture.direct_client()];
     std::thread::scope(|scope| {
         let watch = scope.spawn(|| longest_wait(clients, "neighbour"));
         let direct = scope.spawn(|| longest_wait(bypasses, "direct"));
@@ -118,7 +118,8 @@ fn a_long_pipeline_may_mix_commands_with_and_without_state() {
         }
     }
     client.send(&pipeline);
-    let (ok, queued) = (Reply::Simple("OK".into()), Reply::Simple("QUEUED".into()));
+    let ok = Reply::Simple("OK".into());
+    let queued = Reply::Simple("QUEUED".into());
     for i in 0..400 {
         let number = Reply::bulk(i.to_string());
         for expected in [ok.clone(), ok.clone(), ok.clone(), ok.clone(), queued.clone(), queued.clone(), queued.clone()]
@@ -404,7 +405,8 @@ fn a_server_that_ends_and_comes_back_is_found_again() {
 #[test]
 fn a_subscriber_whose_link_breaks_is_closed() {
     let fixture = Fixture::new();
-    let (mut subscriber, mut watcher) = (fixture.client(), fixture.client());
+    let mut subscriber = fixture.client();
+    let mut watcher = fixture.client();
     subscriber.run("SUBSCRIBE ch");
     watcher.run("WATCH k");
     fixture.server.side_wire().run("CLIENT KILL TYPE pubsub");
@@ -465,7 +467,8 @@ fn a_unix_socket_a_password_and_a_database_in_the_url() {
 fn a_password_that_changes_counts_from_then_on() {
     let server = RedisServer::start_with(ServerKind::Redis70, &["--requirepass", "old"]);
     let lockgate = Lockgate::for_server(&server);
-    let (mut first, mut second) = (lockgate.wire(), lockgate.wire());
+    let mut first = lockgate.wire();
+    let mut second = lockgate.wire();
     assert_eq!(first.run("AUTH old"), Reply::Simple("OK".into()));
     assert_eq!(first.run("SET k v"), Reply::Simple("OK".into()));
     assert_eq!(first.run("CONFIG SET requirepass new"), Reply::Simple("OK".into()));
@@ -508,7 +511,8 @@ fn a_client_that_reads_slowly_slows_itself_and_nobody_else() {
 #[test]
 fn a_subscriber_that_never_reads_costs_bounded_memory() {
     let fixture = Fixture::new();
-    let (mut subscriber, mut publisher) = (fixture.client(), fixture.client());
+    let mut subscriber = fixture.client();
+    let mut publisher = fixture.client();
     subscriber.run("SUBSCRIBE ch");
     let message = "m".repeat(64 << 10);
     with_an_undisturbed_neighbour(&fixture, MAX_DELAY, || {
@@ -537,7 +541,8 @@ fn what_was_said_before_the_upstream_closed_reaches_a_slow_reader() {
     let mut client = std::net::TcpStream::from(socket);
     client.set_read_timeout(Some(TIMEOUT)).unwrap();
     client.write_all(&[command(&["REPLCONF", "rdb-only", "1"]), command(&["SYNC"])].concat()).unwrap();
-    let (mut received, mut chunk) = (Vec::new(), [0; 1024]);
+    let mut received = Vec::new();
+    let mut chunk = [0; 1024];
     loop {
         match client.read(&mut chunk).unwrap() {
             0 => break,
@@ -555,7 +560,8 @@ fn what_was_said_before_the_upstream_closed_reaches_a_slow_reader() {
 fn a_pipeline_with_a_script_in_its_middle_stays_on_one_link() {
     let server = RedisServer::start();
     let node = Lockgate::for_server_with(&server, "workers = 1");
-    let (mut ann, mut monitor) = (node.wire(), server.wire());
+    let mut ann = node.wire();
+    let mut monitor = server.wire();
     monitor.run("MONITOR");
     let lines = ["INCR mine", "EVAL return(7) 1 mine", "INCR mine"];
     ann.send(&lines.map(|line| command(&Vec::from_iter(line.split(' ')))).concat());

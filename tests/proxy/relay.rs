@@ -110,7 +110,8 @@ fn a_lock_command_acts_in_the_database_and_as_the_user_that_the_client_has_come_
 #[test]
 fn a_set_nx_on_a_lock_key_queues_and_one_in_a_transaction_is_the_upstreams() {
     let fixture = Fixture::with_config(&format!("{RELAY}[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'\n"));
-    let (mut holder, mut waiter) = (fixture.client(), fixture.client());
+    let mut holder = fixture.client();
+    let mut waiter = fixture.client();
     assert_eq!(holder.run("SET lock:a h NX PX 60000"), Reply::Simple("OK".into()));
     waiter.ask_line("SET lock:a w NX PX 60000");
     fixture.await_waiters("lock:a", 1);
@@ -211,7 +212,8 @@ fn a_refused_hello_is_answered_whatever_comes_behind_it(kind: ServerKind) {
 #[test]
 fn monitor_shows_the_clients_own_connection_and_ends_with_reset() {
     let fixture = Fixture::with_config(RELAY);
-    let (mut monitor, mut client) = (fixture.client(), fixture.client());
+    let mut monitor = fixture.client();
+    let mut client = fixture.client();
     assert_eq!(monitor.run("MONITOR"), Reply::Simple("OK".into()));
     let id = client.run("CLIENT ID").int();
     let address = upstream_client_line(&fixture.server, id)
@@ -231,7 +233,8 @@ fn monitor_shows_the_clients_own_connection_and_ends_with_reset() {
 #[test]
 fn a_client_that_the_upstream_ends_is_ended_and_one_that_comes_while_it_is_away_is_held() {
     let mut fixture = Fixture::with_config(RELAY);
-    let (mut killer, mut killed) = (fixture.client(), fixture.client());
+    let mut killer = fixture.client();
+    let mut killed = fixture.client();
     let id = killed.run("CLIENT ID").int();
     assert_eq!(killer.run(&format!("CLIENT KILL ID {id}")), Reply::Int(1));
     killed.read_until_closed(lockgate_testkit::TIMEOUT).unwrap();

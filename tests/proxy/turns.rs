@@ -30,7 +30,8 @@ fn assert_other_client_is_served(flood: &[u8], commands: usize) {
     let server = RedisServer::start();
     let lockgate =
         Lockgate::for_server_with(&server, "workers = 1\n[acl]\nusers = [\"user default on nopass ~* +@all\"]\n");
-    let (mut direct, mut neighbour) = (server.wire(), lockgate.wire());
+    let mut direct = server.wire();
+    let mut neighbour = lockgate.wire();
     for _ in 0..ROUNDS {
         assert_eq!(neighbour.call(&["ACL", "SETUSER", "flood", "on", "nopass", "~*", "+@all"]), b"+OK\r\n");
         let mut flooder = lockgate.wire();

@@ -68,7 +68,8 @@ fn what_is_asked_of_an_upstream_whose_host_vanishes_ends_within_the_keepalive() 
             &["--upstream", &format!("redis://{REMOTE_IP}:{port}")],
             Some("[links]\nkeepalive = \"2s\"\nconnect_timeout = \"1s\"\n"),
         );
-        let (mut shared, mut own) = (lockgate.wire(), lockgate.wire());
+        let mut shared = lockgate.wire();
+        let mut own = lockgate.wire();
         assert_eq!(shared.call(&["SET", "a", "b"]), b"+OK\r\n");
         assert_eq!(own.call(&["MULTI"]), b"+OK\r\n");
         take_link_down();

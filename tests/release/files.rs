@@ -12,7 +12,8 @@ use crate::keyspace::{self, CENTURY, Topology};
 use lockgate_testkit::{Lockgate, RedisServer, Reply};
 
 pub fn record(release: &Release) {
-    let (released, fixtures) = (Build::released(), release.fixtures());
+    let released = Build::released();
+    let fixtures = release.fixtures();
     for (written, dumped) in configurations(release) {
         fixtures.write(&dumped, &dump(release, &released, &written));
     }
@@ -96,7 +97,8 @@ pub fn the_same_settings_work_as_environment_variables(release: &Release) {
 // ---- ACL file ----
 
 fn record_acl(release: &Release, released: &Build) {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("users.acl");
     std::fs::write(&file, "user admin on >admin ~* &* +@all\n").unwrap();
     let node = released.serve(&server.url(), &format!("acl.file = {file:?}"));
@@ -116,8 +118,10 @@ fn record_acl(release: &Release, released: &Build) {
 }
 
 pub fn a_saved_acl_file_gives_the_same_permissions(release: &Release) {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
-    let (file, saved) = (folder.path().join("users.acl"), release.fixtures().read("users.acl"));
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("users.acl");
+    let saved = release.fixtures().read("users.acl");
     std::fs::write(&file, &saved).unwrap();
     let node = Build::today().serve(&server.url(), &format!("acl.file = {file:?}"));
     let mut wire = node.wire();
@@ -174,7 +178,8 @@ fn verify(build: &Build, folder: &Path) -> (usize, usize) {
 }
 
 pub fn an_audit_log_verifies_and_its_chain_is_continued(release: &Release) {
-    let (today, folder) = (Build::today(), tempfile::tempdir().unwrap());
+    let today = Build::today();
+    let folder = tempfile::tempdir().unwrap();
     copy_folder(&release.fixtures().path("audit"), folder.path());
     let (verified, before) = verify(&today, folder.path());
     assert!(verified == before && before > 0);
@@ -231,7 +236,8 @@ pub fn a_data_folder_opens_with_its_locks_data_and_fence_counter(release: &Relea
 }
 
 pub fn an_export_file_imports_whole(release: &Release) {
-    let (today, server) = (Build::today(), RedisServer::start());
+    let today = Build::today();
+    let server = RedisServer::start();
     let released = release.fixtures().read("export.jsonl");
     stdout(today.run_with_input(&format!("locks import --upstream {}", server.url()), &released));
     let locks = |lines: &str| -> Value {

@@ -128,7 +128,8 @@ pub fn assert_locks_work(release: &Release, topology: Topology, node: &Lockgate,
         }
     }
     for lock in &released.as_array().unwrap()[..LOCKS.len()] {
-        let (key, owner) = (lock["key"].as_str().unwrap(), lock["owner"].as_str().unwrap());
+        let key = lock["key"].as_str().unwrap();
+        let owner = lock["owner"].as_str().unwrap();
         let fence = lock["fence"].as_i64().map_or(String::new(), |fence| format!(" FENCE {fence}"));
         assert_eq!(run(&mut wire, &format!("LOCK.ACQUIRE {key} stranger")), Reply::Nil, "{key}");
         assert_eq!(run(&mut wire, &format!("LOCK.EXTEND {key} {owner} 600000{fence}")), Reply::Int(1), "{key}");
@@ -145,7 +146,8 @@ fn assert_group_works(wire: &mut Wire, key: &str) {
     let excluded = if key == "pool" { mode } else { "" };
     assert_eq!(wire.run(&format!("LOCK.ACQUIRE {key} stranger PRIORITY critical {excluded}")), Reply::Nil, "{key}");
     for hold in holds.items() {
-        let (owner, fence) = (hold.field("owner").text(), hold.field("fence").int());
+        let owner = hold.field("owner").text();
+        let fence = hold.field("fence").int();
         assert!(newest > fence, "{key}");
         assert_eq!(wire.run(&format!("LOCK.EXTEND {key} {owner} 600000 FENCE {fence}")), Reply::Int(1), "{key}");
         assert_eq!(wire.run(&format!("LOCK.RELEASE {key} {owner} FENCE {fence}")), Reply::Int(1), "{key}");
@@ -270,7 +272,8 @@ pub fn record(release: &Release) {
 
 pub fn stored_locks_and_queue_entries_are_honoured(release: &Release) {
     for topology in TOPOLOGIES {
-        let ((servers, url), released) = (topology.start(), release.fixtures().read_json(&topology.fixture()));
+        let (servers, url) = topology.start();
+        let released = release.fixtures().read_json(&topology.fixture());
         restore(&servers, released["servers"].as_array().unwrap());
         let node = Build::today().serve(&url, &config("new"));
         let mut wire = node.wire();

@@ -35,7 +35,8 @@ impl Locks {
     }
 
     fn assert_held(&self, server: &RedisServer, node: &Lockgate) {
-        let (owner, mut wire) = (self.owner, node.wire());
+        let owner = self.owner;
+        let mut wire = node.wire();
         assert_eq!(wire.run(&format!("LOCK.ACQUIRE job:{owner} stranger")), Reply::Nil, "{owner}");
         assert_eq!(wire.run(&format!("SET lock:{owner} stranger NX PX 1000")), Reply::Nil, "{owner}");
         assert_eq!(wire.run(&format!("LOCK.INFO job:{owner}")).field("fence"), Reply::Int(self.fence), "{owner}");

@@ -45,7 +45,8 @@ pub fn owners(queue: &Reply) -> Vec<Reply> {
 
 /// Node `a` asks, and node `b` answers and leaves in the end.
 fn cooperate(url: &str, a: &Build, b: &Build) {
-    let (a, b) = (a.serve(url, &config("a")), b.serve(url, &config("b")));
+    let a = a.serve(url, &config("a"));
+    let b = b.serve(url, &config("b"));
     [&a, &b].iter().for_each(|node| await_nodes(node, 2));
     share_a_queue(&a, &b);
     break_a_deadlock(&a, &b);
@@ -181,7 +182,8 @@ fn order_pollers(a: &Lockgate, b: &Lockgate) {
     let succeeds = |wire: &mut Wire, script: &str, token: &str| {
         wire.call(&["EVAL", script, "1", "fair:1", token, "600000"]) == b":1\r\n"
     };
-    let (mut holder, mut poller) = (a.wire(), b.wire());
+    let mut holder = a.wire();
+    let mut poller = b.wire();
     // The first release shows that the script takes a lock.
     for script in [ACQUIRE, RELEASE, ACQUIRE] {
         assert!(succeeds(&mut holder, script, TOKEN));

@@ -132,7 +132,8 @@ impl Pair {
     fn compare_user(&mut self, name: &[u8]) {
         let theirs = Reply::parse(&self.wire.call(&[&b"ACL"[..], b"GETUSER", name]));
         let theirs = if self.is_valkey_910 { valkey_910::normalize(&theirs) } else { theirs };
-        let (catalog, dialect) = (Arc::clone(self.users.catalog()), self.users.dialect());
+        let catalog = Arc::clone(self.users.catalog());
+        let dialect = self.users.dialect();
         let user = self.users.get(name).cloned();
         let Some(user) = user else {
             assert_eq!(theirs, Reply::Nil);
@@ -161,7 +162,8 @@ impl Pair {
     }
 
     fn authorize_command(&self, name: &[u8], command: CommandId, args: &[&[u8]], db: u32) -> Result<(), Denial> {
-        let (catalog, user) = (self.users.catalog(), self.users.get(name).expect("it was made"));
+        let catalog = self.users.catalog();
+        let user = self.users.get(name).expect("it was made");
         let request = Request { command, args, db, database_count: DATABASES };
         let decision = authorize(user, catalog, request);
         if !decision.is_err_and(|denied| denied.needs_reported_keys()) {
@@ -183,7 +185,8 @@ impl Pair {
 
     /// Returns Lockgate's equivalent of the `ACL DRYRUN` reply.
     fn dry_run_reply(&self, name: &[u8], command: CommandId, args: &[&[u8]], db: u32) -> Reply {
-        let (catalog, user) = (self.users.catalog(), self.users.get(name).expect("it was made"));
+        let catalog = self.users.catalog();
+        let user = self.users.get(name).expect("it was made");
         match self.authorize_command(name, command, args, db) {
             Ok(()) => Reply::Simple("OK".into()),
             Err(denied) => Reply::Bulk(denied.dry_run_message(user, catalog, self.users.dialect(), args)),
@@ -196,7 +199,8 @@ impl Pair {
         let mut wire = self.server.wire();
         wire.call(&["SELECT", &db.to_string()]);
         assert_eq!(Reply::parse(&wire.call(&[&b"AUTH"[..], name, b"any"])), Reply::Simple("OK".into()));
-        let (catalog, dialect) = (Arc::clone(self.users.catalog()), self.users.dialect());
+        let catalog = Arc::clone(self.users.catalog());
+        let dialect = self.users.dialect();
         let mut log = AclLog::new(AclLog::ENTRIES_MAX);
         for (_, command) in catalog.iter() {
             let args = self.draw.arguments(command);
@@ -227,7 +231,8 @@ impl Pair {
         let theirs = Reply::parse(&self.wire.call(&["ACL", "LOG", "1000"]));
         let entry = |fields: [&str; 5]| fields.map(str::to_owned);
         let ours = log.entries().map(|one| {
-            let (object, user) = (text(&one.object), text(&one.user));
+            let object = text(&one.object);
+            let user = text(&one.user);
             entry([&one.count.to_string(), one.reason.name(), one.context.name(), &object, &user])
         });
         let theirs = theirs.items().iter().map(|one| {
@@ -321,7 +326,8 @@ fn acl_and_auth_are_answered_as_by_the_server(kind: ServerKind) {
                 };
                 if line == "CAT" {
                     // Lockgate's additional entry comes last.
-                    let (ours, theirs) = (Reply::parse(&ours), Reply::parse(&theirs));
+                    let ours = Reply::parse(&ours);
+                    let theirs = Reply::parse(&theirs);
                     assert_eq!(ours.items().split_last().map(|(_, rest)| rest), Some(theirs.items()));
                 } else if pair.is_valkey_910 {
                     assert_eq!(Reply::parse(&ours), valkey_910::normalize(&Reply::parse(&theirs)), "ACL {line}");

@@ -72,7 +72,8 @@ fn a_token_replaces_the_password() {
 
 #[test]
 fn a_rotated_password_replaces_the_old_one() {
-    let (server, file) = (RedisServer::start(), tempfile::NamedTempFile::new().unwrap());
+    let server = RedisServer::start();
+    let file = tempfile::NamedTempFile::new().unwrap();
     let mut direct = require_password(&server);
     std::fs::write(file.path(), "pw").unwrap();
     let (_node, admin) = serve(&server.url(), &format!("upstream_password_file = {:?}", file.path()));

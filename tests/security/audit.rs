@@ -88,7 +88,8 @@ fn lock_operations_and_failed_logins_are_audited() {
 
 #[test]
 fn changes_to_queues_settings_and_users_are_audited() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.jsonl");
     let users = "[acl]\nusers = ['user ann on >secret ~* &* +@all', 'user default on nopass ~* &* +@all']\n";
     let limits = "[acl.limits.default]\nmax_priority = 'normal'\nmax_ttl = '1s'\n";
@@ -154,7 +155,8 @@ fn changes_to_queues_settings_and_users_are_audited() {
 
 #[test]
 fn verify_detects_changed_and_removed_lines() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.jsonl");
     let mut lockgate = Lockgate::for_server_with(&server, &table(&file, ""));
     let mut wire = lockgate.wire();
@@ -195,7 +197,8 @@ fn verify_detects_changed_and_removed_lines() {
 
 #[test]
 fn a_full_file_gets_a_number_and_the_chain_goes_on() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.jsonl");
     let lockgate = Lockgate::for_server_with(&server, &table(&file, "max_size = '4kb'\nkeep = 3"));
     let mut wire = lockgate.wire();
@@ -217,7 +220,8 @@ fn a_full_file_gets_a_number_and_the_chain_goes_on() {
 
 #[test]
 fn a_file_that_was_moved_away_costs_no_others() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.jsonl");
     let lockgate = Lockgate::for_server_with(&server, &table(&file, "max_size = '4kb'\nkeep = 7"));
     let mut wire = lockgate.wire();
@@ -247,7 +251,8 @@ fn a_file_that_was_moved_away_costs_no_others() {
 
 #[test]
 fn a_file_that_is_no_audit_stays_as_it_is() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("token");
     for text in ["secret-without-a-line-end", "{\"a\": 1}\n{\"b\": 2}"] {
         std::fs::write(&file, text).unwrap();
@@ -349,11 +354,13 @@ fn line_with(file: &Path, event: &str, field: &str, value: &str) -> Value {
 
 #[test]
 fn lines_that_no_redis_request_causes_name_a_user_and_an_address() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.jsonl");
     let config = format!("admin_token = 's3cret'\n{}", table(&file, ""));
     let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(&config));
-    let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
+    let mut ann = lockgate.wire();
+    let mut bob = lockgate.wire();
     let address = ann.local_addr().to_string();
     ann.run("LOCK.ACQUIRE a ann EPHEMERAL");
     bob.run("LOCK.ACQUIRE b bob TTL 600000");

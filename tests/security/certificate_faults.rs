@@ -77,7 +77,8 @@ fn a_servers_unusable_certificate_is_explained() {
 
 #[test]
 fn a_lack_of_trust_on_either_side_is_explained() {
-    let (certificates, others) = (Certificates::make(&[]), Certificates::make(&[]));
+    let certificates = Certificates::make(&[]);
+    let others = Certificates::make(&[]);
     let (_server, url) = tls_server(&certificates, "server.crt", "yes");
     assert_explained(&url, &certificates, "the server requires a client certificate");
     assert_explained(&url, &others, "has the name of a trusted one but another key");
@@ -87,7 +88,8 @@ fn a_lack_of_trust_on_either_side_is_explained() {
 
 #[test]
 fn a_command_is_told_how_to_send_a_client_certificate_and_can() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&["app"]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&["app"]);
     let lockgate = Lockgate::for_server_with(&server, &certificates.tls_table("client_ca = '{folder}/ca.crt'"));
     let url = format!("rediss://localhost:{}", lockgate.tls_addr().port());
     let [ca, cert, key] = ["ca.crt", "app.crt", "app.key"].map(|name| certificates.path(name).display().to_string());
@@ -104,7 +106,8 @@ fn a_command_is_told_how_to_send_a_client_certificate_and_can() {
 
 #[test]
 fn a_clients_unusable_certificate_is_explained_in_the_log() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&[]);
     issue(&certificates, "", "-days 1");
     for (options, expected) in [
         (

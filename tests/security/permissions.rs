@@ -37,7 +37,8 @@ impl StageExt for Fixture {
 fn a_full_upstream_is_no_reason_to_close_a_users_connections() {
     let fixture = Fixture::new();
     fixture.user("ann", "~* +@all");
-    let (mut ann, mut admin) = (fixture.client().acting_as("ann"), fixture.direct_client());
+    let mut ann = fixture.client().acting_as("ann");
+    let mut admin = fixture.direct_client();
     assert_eq!(ann.run("SET k v"), Reply::Simple("OK".into()));
     let most = admin.run("CONFIG GET maxclients").items()[1].text();
     assert_eq!(admin.run("CONFIG SET maxclients 1"), Reply::Simple("OK".into()));
@@ -78,12 +79,14 @@ fn a_revoked_password_closes_only_the_connections_that_used_it() {
 /// The user is created again at once, so a check of its password would not show that it was deleted.
 #[test]
 fn deleting_a_user_disconnects_its_clients_and_nobody_else() {
-    let (delete, create) = ("ACL DELUSER nobody ann", "ACL SETUSER ann on >ann ~* +@all");
+    let delete = "ACL DELUSER nobody ann";
+    let create = "ACL SETUSER ann on >ann ~* +@all";
     let fixture = Fixture::new();
     fixture.user("bob", "~* +@all -acl|deluser");
     for lines in [&[delete, create][..], &["MULTI", delete, create, "EXEC"]] {
         fixture.user("ann", "~* +@all");
-        let (mut ann, mut bob) = (fixture.client().acting_as("ann"), fixture.client().acting_as("bob"));
+        let mut ann = fixture.client().acting_as("ann");
+        let mut bob = fixture.client().acting_as("bob");
         assert!(bob.run(delete).is_error("NOPERM"));
         assert!(fixture.client().run("ACL DELUSER default").is_error("ERR"));
         assert_eq!(ann.run("GET k"), Reply::Nil, "a refused deletion has no effect");
@@ -129,7 +132,8 @@ struct Pair {
 
 impl Pair {
     fn new(kind: ServerKind, acl_rules: &str) -> Self {
-        let (fixture, alone) = (Fixture::on_server(kind), RedisServer::start_with(kind, &[]));
+        let fixture = Fixture::on_server(kind);
+        let alone = RedisServer::start_with(kind, &[]);
         fixture.user("ann", acl_rules);
         let rules = format!("ACL SETUSER ann reset on >ann {acl_rules}");
         assert_eq!(alone.wire().run(&rules), Reply::Simple("OK".into()));
@@ -197,7 +201,9 @@ fn who_may_not_run_client_gets_the_upstreams_refusal_and_nothing_happens(kind: S
 fn a_refused_unblock_leaves_the_waiter_where_it_is() {
     let fixture = Fixture::new();
     fixture.user("ann", "~* +@all -client|unblock -client|kill");
-    let (mut holder, mut waiter, mut blocked) = (fixture.client(), fixture.client(), fixture.client());
+    let mut holder = fixture.client();
+    let mut waiter = fixture.client();
+    let mut blocked = fixture.client();
     let ids = [&mut waiter, &mut blocked].map(|wire| wire.run("CLIENT ID").int());
     holder.acquires("lock:1", "holder");
     waiter.send_waiting_acquire("lock:1", "waiter");
@@ -220,7 +226,8 @@ on_each_server!(client_pause_follows_the_upstreams_decision);
 fn client_pause_follows_the_upstreams_decision(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
     fixture.user("ann", "~* +@all -client|unpause");
-    let (mut ann, mut other) = (fixture.client().acting_as("ann"), fixture.client());
+    let mut ann = fixture.client().acting_as("ann");
+    let mut other = fixture.client();
     for misspelt in
         ["CLIENT PAUSE 60000 SOME", "CLIENT PAUSE x", "CLIENT PAUSE -1", "CLIENT PAUSE +60000", "CLIENT PAUSE"]
     {
@@ -348,7 +355,9 @@ fn filters_are_those_of_the_upstream(kind: ServerKind) {
     let mut pair = Pair::new(kind, "~* +@all");
     let mut kept = Vec::new();
     for wire in [|pair: &Pair| pair._alone.wire(), |pair: &Pair| pair.fixture.client()] {
-        let (mut named, mut subscribed, mut queueing) = (wire(&pair).acting_as("ann"), wire(&pair), wire(&pair));
+        let mut named = wire(&pair).acting_as("ann");
+        let mut subscribed = wire(&pair);
+        let mut queueing = wire(&pair);
         for (client, name) in [(&mut named, "one"), (&mut subscribed, "two"), (&mut queueing, "three")] {
             assert_eq!(client.call(&["CLIENT", "SETNAME", name]), b"+OK\r\n");
         }
@@ -445,7 +454,8 @@ fn assert_is_refused_in_a_script(reply: &Reply) {
 fn who_may_only_look_at_locks_changes_nobodys_wait() {
     const READ_ONLY_RULES: &str = "~* +@connection +evalsha +eval +exists +get +pttl +time +hget +hgetall";
     let fixture = Fixture::new();
-    let (mut holder, mut waiter) = (fixture.client(), fixture.client());
+    let mut holder = fixture.client();
+    let mut waiter = fixture.client();
     holder.acquires("lock:1", "holder");
     waiter.send_waiting_acquire("lock:1", "waiter");
     fixture.await_waiters("lock:1", 1);
@@ -567,7 +577,8 @@ fn a_setnx_that_passes_carries_its_rules_lease_all_the_same() {
     for (number, acl_rules) in ["+setnx", "+setnx +pexpire", "+@all -evalsha -eval", "+@all"].iter().enumerate() {
         let rules = format!("ACL SETUSER ann reset on >ann ~* {acl_rules}");
         assert_eq!(server.wire().run(&rules), Reply::Simple("OK".into()));
-        let (mut ann, key) = (lockgate.wire().acting_as("ann"), format!("lock:{number}"));
+        let mut ann = lockgate.wire().acting_as("ann");
+        let key = format!("lock:{number}");
         assert_eq!(ann.run(&format!("SETNX {key} v")), Reply::Int(1), "{acl_rules}");
         let left = server.wire().run(&format!("PTTL {key}")).int();
         assert!((1..=20_000).contains(&left), "{acl_rules}: {left}");
@@ -582,7 +593,8 @@ on_each_server!(invalidations_go_to_the_client_they_are_redirected_to_and_to_nob
 fn invalidations_go_to_the_client_they_are_redirected_to_and_to_nobody_after_it(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
     fixture.user("ann", "~* &* +@all -client|tracking");
-    let (mut reader, mut target) = (fixture.client(), fixture.client3());
+    let mut reader = fixture.client();
+    let mut target = fixture.client3();
     let id = target.run("CLIENT ID").int();
     let redirect = format!("CLIENT TRACKING ON REDIRECT {id}");
     assert!(fixture.client().acting_as("ann").run(&redirect).is_error("NOPERM"));

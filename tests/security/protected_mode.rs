@@ -111,8 +111,10 @@ fn with_a_password_in_redis_a_remote_client_is_treated_as_by_redis() {
     let mut direct = server.wire();
     direct.run("CONFIG SET requirepass pw");
     let url = server.url().replace("://", "://:pw@");
-    let (node, trusting) = (serve(&url, ""), serve(&url, "trust_clients = true"));
-    let (mut ours, mut theirs) = (remote(&node), server.wire());
+    let node = serve(&url, "");
+    let trusting = serve(&url, "trust_clients = true");
+    let mut ours = remote(&node);
+    let mut theirs = server.wire();
     for line in ["PING", "AUTH wrong", "AUTH pw", "PING"] {
         assert_eq!(ours.run(line), theirs.run(line), "{line}");
     }
@@ -132,7 +134,8 @@ fn an_outage_lets_no_remote_client_in() {
 
 #[test]
 fn a_certificate_lets_a_remote_client_in_and_tls_alone_does_not() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&["app"]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&["app"]);
     let node = serve(&server.url(), &certificates.tls_table("client_ca = '{folder}/ca.crt'\nclient_auth = 'optional'"));
     for (user, reply) in [(Some("app"), "+PONG"), (None, "-DENIED")] {
         let config = certificates.client_config(user);
@@ -143,7 +146,8 @@ fn a_certificate_lets_a_remote_client_in_and_tls_alone_does_not() {
 
 #[test]
 fn an_acl_file_lets_nobody_in_whom_it_does_not_name() {
-    let (server, file) = (RedisServer::start(), tempfile::NamedTempFile::new().unwrap());
+    let server = RedisServer::start();
+    let file = tempfile::NamedTempFile::new().unwrap();
     server.wire().run("CONFIG SET requirepass pw");
     let url = server.url().replace("://", "://:pw@");
     let supplied = std::fs::read_to_string(tools::source_dir().join("configs/users.acl")).unwrap();
@@ -160,7 +164,8 @@ fn an_acl_file_lets_nobody_in_whom_it_does_not_name() {
 
 #[test]
 fn a_file_that_is_emptied_and_reloaded_opens_nothing() {
-    let (server, file) = (RedisServer::start(), tempfile::NamedTempFile::new().unwrap());
+    let server = RedisServer::start();
+    let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "user default on >pw ~* &* +@all\n").unwrap();
     let node = Lockgate::for_server_with(&server, &format!("acl.file = {:?}", file.path()));
     std::fs::write(file.path(), "").unwrap();

@@ -66,7 +66,8 @@ fn is_denial(reply: &Reply) -> bool {
 }
 
 fn snapshot(admin: &mut Wire) -> Vec<Reply> {
-    let (info, queue) = (admin.run("LOCK.INFO pay:1"), admin.run("LOCK.QUEUE pay:1"));
+    let info = admin.run("LOCK.INFO pay:1");
+    let queue = admin.run("LOCK.QUEUE pay:1");
     let mut state = vec![info.field("owner"), info.field("fence"), Reply::Int(info.field("ttl").int() / 1_000_000)];
     state.extend(queue.items().iter().flat_map(|waiter| [waiter.field("owner"), waiter.field("priority")]));
     state.extend(admin.run("LOCK.FREEZES").items().iter().map(|freeze| freeze.field("match")));
@@ -75,7 +76,8 @@ fn snapshot(admin: &mut Wire) -> Vec<Reply> {
 }
 
 fn assert_commands_are_refused(node: &Lockgate, context: &str) {
-    let (mut admin, mut waiter) = (login(node, "admin"), login(node, "admin"));
+    let mut admin = login(node, "admin");
+    let mut waiter = login(node, "admin");
     let fence = admin.run("LOCK.ACQUIRE pay:1 holder TTL 1900000").int();
     waiter.ask_line("LOCK.ACQUIRE pay:1 waiter WAIT 600000");
     eventually("the waiter is queued", || (admin.run("LOCK.POSITION pay:1 waiter") == Reply::Int(1)).then_some(()));

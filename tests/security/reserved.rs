@@ -27,7 +27,8 @@ fn login(fixture: &Fixture, user: &str) -> Wire {
 #[test]
 fn the_holds_of_another_team_can_be_neither_read_nor_ended() {
     for fixture in fixtures() {
-        let (mut admin, mut team) = (login(&fixture, "admin"), login(&fixture, "team"));
+        let mut admin = login(&fixture, "admin");
+        let mut team = login(&fixture, "team");
         admin.run("LOCK.ACQUIRE pay:1 ann SHARED").int();
         let fence = team.run("LOCK.ACQUIRE team:1 bob SHARED").int();
         for line in [
@@ -68,7 +69,8 @@ fn the_holds_of_another_team_can_be_neither_read_nor_ended() {
 fn a_streamed_command_cannot_end_with_a_reserved_key() {
     let big = "x".repeat(1 << 20);
     for fixture in fixtures() {
-        let (mut admin, mut team) = (login(&fixture, "admin"), login(&fixture, "team"));
+        let mut admin = login(&fixture, "admin");
+        let mut team = login(&fixture, "team");
         assert_eq!(team.call(&["SET", "team:1", &format!("lockgate:{big}")]), b"+OK\r\n");
         team.send(&command(&["MSET", "team:1", &big, "lockgate:x", "v"]));
         assert!(team.reply().is_error("NOPERM"));
@@ -81,8 +83,9 @@ fn a_streamed_command_cannot_end_with_a_reserved_key() {
 #[test]
 fn a_subscriber_gets_only_the_events_of_locks_that_it_may_read() {
     for (fixture, protocol) in fixtures().zip(["2", "3", "2"]) {
-        let (mut admin, mut all, mut team) =
-            (login(&fixture, "admin"), login(&fixture, "reader"), login(&fixture, "team"));
+        let mut admin = login(&fixture, "admin");
+        let mut all = login(&fixture, "reader");
+        let mut team = login(&fixture, "team");
         team.run(&format!("HELLO {protocol}"));
         for line in [
             "SUBSCRIBE lockgate:events",
@@ -176,7 +179,8 @@ fn a_user_who_loses_keys_loses_their_events() {
 fn a_cluster_that_is_down_still_tells_who_may_subscribe() {
     let cluster = Cluster::with(ServerKind::Redis70, 1, false, &[]);
     let node = cluster.lockgate_with("links.hold = '200ms'");
-    let (mut direct, mut team) = (cluster.servers[0].wire(), node.wire());
+    let mut direct = cluster.servers[0].wire();
+    let mut team = node.wire();
     direct.run("ACL SETUSER team on >team ~team:* &* +@all");
     assert_eq!(team.run("AUTH team team").text(), "OK");
     direct.run("CLUSTER DELSLOTS 0");

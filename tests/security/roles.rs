@@ -59,8 +59,9 @@ fn app_and_lockservice_work_with_published_clients(kind: ServerKind) {
 #[test]
 fn monitor_sees_status_locks_and_events() {
     let deployment = deploy(ServerKind::Redis70);
-    let (url, mut subscriber, mut app) =
-        (url(&deployment, "monitor"), login(&deployment, "monitor"), login(&deployment, "app"));
+    let url = url(&deployment, "monitor");
+    let mut subscriber = login(&deployment, "monitor");
+    let mut app = login(&deployment, "app");
     assert_eq!(subscriber.run("SUBSCRIBE lockgate:events").items()[0].text(), "subscribe");
     app.acquires("locks:a", "ann");
     assert!(subscriber.reply().items()[2].text().contains("locks:a"));

@@ -31,7 +31,8 @@ fn redis_cli(lockgate: &Lockgate, certificates: &Certificates) -> Command {
 
 #[test]
 fn redis_cli_redis_py_and_ioredis_work_over_tls() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&["app"]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&["app"]);
     for (table, user) in [("", "-"), ("client_ca = '{folder}/ca.crt'", "app")] {
         let lockgate = with_tls(&server, &certificates, table);
         let port = lockgate.tls_addr().port().to_string();
@@ -51,7 +52,8 @@ fn redis_cli_redis_py_and_ioredis_work_over_tls() {
 
 #[test]
 fn both_versions_are_spoken_and_sessions_are_resumed() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&[]);
     let lockgate = with_tls(&server, &certificates, "");
     for (version, number) in [
         (&rustls::version::TLS12, rustls::ProtocolVersion::TLSv1_2),
@@ -72,7 +74,8 @@ fn both_versions_are_spoken_and_sessions_are_resumed() {
 
 #[test]
 fn every_byte_comes_through_whoever_is_slow() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&[]);
     let lockgate = with_tls(&server, &certificates, "");
     let mut wire = TlsConnection::connect(lockgate.tls_addr(), &certificates.client_config(None)).unwrap();
     let value: String = (0..200_000).map(|number| format!("{number:05} ")).collect();
@@ -101,7 +104,8 @@ fn every_byte_comes_through_whoever_is_slow() {
 
 #[test]
 fn a_lock_is_handed_over_between_tls_and_plain_clients() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&[]);
     let lockgate = with_tls(&server, &certificates, "");
     let mut holder = TlsConnection::connect(lockgate.tls_addr(), &certificates.client_config(None)).unwrap();
     let answer = holder.call(&["LOCK.ACQUIRE", "orders:1", "ann", "TTL", "60000", "EPHEMERAL"]).unwrap();
@@ -118,7 +122,8 @@ fn a_lock_is_handed_over_between_tls_and_plain_clients() {
 
 #[test]
 fn a_client_certificate_is_required_if_a_ca_is_set() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&["app"]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&["app"]);
     let strangers = Certificates::make(&["app"]);
     let required = with_tls(&server, &certificates, "client_ca = '{folder}/ca.crt'");
     // With TLS 1.3, a client only learns of the rejection on its first read.
@@ -150,7 +155,8 @@ fn a_client_certificate_is_required_if_a_ca_is_set() {
 
 #[test]
 fn sni_selects_the_certificate() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&[]);
     let make = |host: &str| {
         let mut script = Command::new(tools::source_dir().join("configs/make-certs.sh"));
         run(script.arg(certificates.folder()).args(["--host", host]));
@@ -175,7 +181,8 @@ fn sni_selects_the_certificate() {
 
 #[test]
 fn a_revoked_certificate_is_turned_away() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&["app", "lost"]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&["app", "lost"]);
     let settings = "[ca]\ndefault_ca = all\n[all]\ndatabase = index\ncrlnumber = number\ndefault_md = sha256\n\
                     default_crl_days = 30\ncrl_extensions = more\n[more]\nauthorityKeyIdentifier = keyid\n";
     for (name, text) in [("ca.cnf", settings), ("index", ""), ("number", "01\n")] {
@@ -227,7 +234,8 @@ fn a_client_certificate_identifies_the_user() {
 
 #[test]
 fn changed_certificates_are_taken_over_and_bad_ones_are_not() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&[]);
     let lockgate = with_tls(&server, &certificates, "");
     let client = certificates.client_config(None);
     let mut standing = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
@@ -251,7 +259,8 @@ fn changed_certificates_are_taken_over_and_bad_ones_are_not() {
 
 #[test]
 fn invalid_handshakes_are_closed_without_affecting_others() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&[]);
     let table = certificates.tls_table("[limits]\nhandshake_timeout = '1s'");
     let lockgate = Lockgate::for_server_with(&server, &table);
     let client = certificates.client_config(None);
@@ -299,7 +308,8 @@ fn invalid_handshakes_are_closed_without_affecting_others() {
 #[test]
 fn handshakes_leave_nothing_behind() {
     let count = std::env::var("LOCKGATE_HANDSHAKES").map_or(1000, |count| count.parse().expect("a number"));
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&[]);
     let lockgate = with_tls(&server, &certificates, "");
     let hello = client_hello(&certificates);
     let round = |count: usize| {
@@ -321,7 +331,8 @@ fn handshakes_leave_nothing_behind() {
 
 #[test]
 fn a_shutdown_does_not_wait_for_handshakes() {
-    let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&[]);
     let mut lockgate =
         Lockgate::for_server_with(&server, &certificates.tls_table("[limits]\nhandshake_timeout = '0s'"));
     let _half = TcpStream::connect(lockgate.tls_addr()).unwrap();
@@ -347,7 +358,10 @@ fn client_hello(certificates: &Certificates) -> Vec<u8> {
 /// Starts a server with a TLS port that requires client certificates.
 fn redis_with_tls(certificates: &Certificates, kind: ServerKind, port: u16) -> RedisServer {
     let path = |name: &str| certificates.path(name).display().to_string();
-    let (ca, cert, key, port) = (path("ca.crt"), path("server.crt"), path("server.key"), port.to_string());
+    let ca = path("ca.crt");
+    let cert = path("server.crt");
+    let key = path("server.key");
+    let port = port.to_string();
     RedisServer::start_with(
         kind,
         &["--tls-port", &port, "--tls-ca-cert-file", &ca, "--tls-cert-file", &cert, "--tls-key-file", &key],
@@ -401,7 +415,8 @@ fn the_upstream_is_reached_over_tls() {
 
 #[test]
 fn an_untrusted_upstream_is_not_used() {
-    let (certificates, others) = (Certificates::make(&["gate"]), Certificates::make(&["gate"]));
+    let certificates = Certificates::make(&["gate"]);
+    let others = Certificates::make(&["gate"]);
     let port = lockgate_testkit::server::free_port();
     let _server = redis_with_tls(&certificates, ServerKind::Redis70, port);
     let table = upstream_table(&others, "gate");

@@ -167,7 +167,8 @@ fn nodes_with_other_rules_for_a_user_do_not_take_each_others() {
         );
         Lockgate::for_server_with(&upstream, &users(&roles, ""))
     };
-    let (strict, lax) = (node("~app:*"), node("~app:* ~secret"));
+    let strict = node("~app:*");
+    let lax = node("~app:* ~secret");
     upstream.wire().run("SET secret topsecret");
     let script = ["EVAL", "return redis.call('GET', 'secret')", "0"];
     let mut of_strict = login(strict.wire(), "app");
@@ -350,7 +351,8 @@ fn calls_during_refusals(upstream: &RedisServer, lockgate: &Lockgate, commands: 
 on_each_server!(unauthenticated_clients_get_the_same_replies_as_from_redis);
 fn unauthenticated_clients_get_the_same_replies_as_from_redis(kind: ServerKind) {
     let pair = Pair::start(kind, "user default reset off\nuser app on >change-me-app ~* +@all");
-    let (mut ours, mut theirs) = (pair.lockgate.wire(), pair.oracle.wire());
+    let mut ours = pair.lockgate.wire();
+    let mut theirs = pair.oracle.wire();
     for line in [
         "PING",
         "GET a",
@@ -438,18 +440,21 @@ on_each_server!(in_a_random_conversation_every_role_hears_what_redis_says);
 fn in_a_random_conversation_every_role_hears_what_redis_says(kind: ServerKind) {
     let number =
         |name: &str, other| std::env::var(name).ok().map_or(other, |text| text.parse::<u64>().expect("a number"));
-    let (seed, rounds) = (number("ACL_SEED", 1), number("ACL_ROUNDS", 400));
+    let seed = number("ACL_SEED", 1);
+    let rounds = number("ACL_ROUNDS", 400);
     let pair = Pair::start(kind, ROLES);
     let catalog = Catalog::without_lock_commands(&login(pair.oracle.wire(), "admin").call(&["COMMAND"])).unwrap();
     let commands: Vec<_> =
         catalog.iter().map(|(_, command)| command).filter(|command| is_safe_to_run(&command.name)).collect();
-    let (mut draw, mut refused) = (AclGenerator::new(seed), 0);
+    let mut draw = AclGenerator::new(seed);
+    let mut refused = 0;
     for role in ["app", "lockservice", "monitor"] {
         let [mut ours, mut theirs] = pair.both(role);
         for _ in 0..rounds {
             let at = draw.below(commands.len());
             let args = draw.arguments(commands[at]);
-            let (ours, theirs) = (ours.call(&args), theirs.call(&args));
+            let ours = ours.call(&args);
+            let theirs = theirs.call(&args);
             let is_verdict = |reply: &[u8]| reply.starts_with(b"-NOPERM") || reply.starts_with(b"-ERR wrong number");
             if is_verdict(&ours) || is_verdict(&theirs) {
                 let line: Vec<_> = args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
@@ -511,7 +516,8 @@ fn a_user_that_is_gone_is_closed_and_its_waiters_leave_the_queue() {
     let lockgate = Lockgate::for_server_with(&upstream, &users(roles, ""));
     let mut admin = login(lockgate.wire(), "admin");
     assert!(matches!(admin.run("LOCK.ACQUIRE k admin TTL 60000"), Reply::Int(_)));
-    let (mut gone, mut narrowed) = (login(lockgate.wire(), "a"), login(lockgate.wire(), "b"));
+    let mut gone = login(lockgate.wire(), "a");
+    let mut narrowed = login(lockgate.wire(), "b");
     gone.ask_line("LOCK.ACQUIRE k a WAIT 60000");
     narrowed.ask_line("LOCK.ACQUIRE k b WAIT 60000");
     let waiters = |admin: &mut Wire, count: usize| {
@@ -726,7 +732,8 @@ fn a_users_waiting_calls_are_limited() {
     let lockgate = Lockgate::for_server_with(&upstream, &limits("max_waiting = 1"));
     let mut admin = lockgate.wire();
     assert!(matches!(admin.run("LOCK.ACQUIRE k holder TTL 60000"), Reply::Int(_)));
-    let (mut first, mut second) = (lockgate.wire(), lockgate.wire());
+    let mut first = lockgate.wire();
+    let mut second = lockgate.wire();
     first.ask_line("LOCK.ACQUIRE k first WAIT 60000");
     eventually("one waits", || (admin.run("LOCK.QUEUE k").items().len() == 1).then_some(()));
     assert!(
@@ -752,7 +759,8 @@ fn a_users_connections_are_limited() {
             let mut wire = lockgate.wire();
             (wire.call(&["AUTH", "ann", "pw"]), wire)
         };
-        let (first, second) = (comes(), comes());
+        let first = comes();
+        let second = comes();
         assert_eq!((&first.0[..], &second.0[..]), (&b"+OK\r\n"[..], &b"+OK\r\n"[..]));
         let (answer, mut third) = comes();
         assert!(

@@ -117,7 +117,8 @@ fn function_kill_gets_through_from_any_database() {
     let library = "#!lua name=lib\nredis.register_function('forever', function() while true do end end)";
     assert!(!matches!(fixture.direct_client().call(&["FUNCTION", "LOAD", library]).first(), Some(b'-')));
     assert_eq!(fixture.direct_client().run("CONFIG SET busy-reply-threshold 100"), ok());
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     assert_eq!(bob.run("SELECT 5"), ok());
     ann.ask_line("FCALL forever 0");
     eventually("the function is ended", || (bob.run("FUNCTION KILL") == ok()).then_some(()));
@@ -134,7 +135,8 @@ fn outside_database_0_busy_ends_only_a_connection_whose_transaction_cannot_begin
     }
     // Takes the idle link that the SELECTs left.
     assert_eq!(watcher.run("WATCH k"), ok());
-    let (mut script, mut direct) = (fixture.direct_client(), fixture.direct_client());
+    let mut script = fixture.direct_client();
+    let mut direct = fixture.direct_client();
     script.ask(&ENDLESS);
     eventually("the server is busy", || direct.run("PING").is_error("BUSY").then_some(()));
 
@@ -238,7 +240,8 @@ fn while_writes_are_paused_reads_go_on_and_locks_wait_for_the_end() {
     let fixture = Fixture::with_config(FAST_PROBE_CONFIG);
     let mut reader = fixture.client();
     assert_eq!(reader.run("SET k v"), ok());
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("orders:1", "ann");
     bob.send_waiting_acquire("orders:1", "bob");
     fixture.await_waiters("orders:1", 1);
@@ -329,7 +332,8 @@ fn what_lockgate_answers_itself_is_answered_while_writes_are_paused() {
 on_each_server!(the_release_of_a_library_is_answered_after_a_pause);
 fn the_release_of_a_library_is_answered_after_a_pause(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
-    let (mut admin, mut holder) = (fixture.direct_client(), fixture.client());
+    let mut admin = fixture.direct_client();
+    let mut holder = fixture.client();
     assert_eq!(holder.run("SET lock:n 0123456789abcdef NX PX 60000"), ok());
     assert_eq!(admin.run("CLIENT PAUSE 600000 WRITE"), ok());
     let release = "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";

@@ -46,7 +46,8 @@ fn a_plain_client_sees_one_server(kind: ServerKind) {
     assert_eq!((ann.run("UNLINK c"), ann.run("TOUCH d key:1 key:2")), (Reply::Int(1), Reply::Int(3)));
     assert!(ann.run("RENAME d key:1").is_error("CROSSSLOT"));
     assert_eq!(ann.run("KEYS key:*").items().len(), 50);
-    let (mut cursor, mut seen) = ("0".to_owned(), Vec::new());
+    let mut cursor = "0".to_owned();
+    let mut seen = Vec::new();
     loop {
         let reply = ann.run(&format!("SCAN {cursor} MATCH key:* COUNT 7"));
         seen.extend(reply.items()[1].items().iter().map(Reply::text));
@@ -82,7 +83,8 @@ fn scripts_are_on_every_node_and_run_where_their_keys_are() {
 fn locks_work_on_every_key_with_what_belongs_to_them_in_their_slot() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     let lockgate = cluster.lockgate();
-    let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
+    let mut ann = lockgate.wire();
+    let mut bob = lockgate.wire();
     let keys: [&[u8]; 8] = [b"", b"k", b"{k}", b"a{b", b"}{", b"{}x", b"lock:\xff\x00", b"{user}:1"];
     for key in keys {
         let fence = Reply::parse(&ann.call(&[b"LOCK.ACQUIRE", key, b"ann", b"TTL", b"60000"])).int();
@@ -110,7 +112,8 @@ fn a_lock_that_is_freed_around_lockgate_goes_to_the_next_at_once_on_every_master
     let lockgate = cluster.lockgate();
     for at in 0..3 {
         let key = cluster.key_on(at, "lock");
-        let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
+        let mut ann = lockgate.wire();
+        let mut bob = lockgate.wire();
         assert!(ann.run(&format!("LOCK.ACQUIRE {key} ann TTL 600000")).int() > 0);
         bob.ask_line(&format!("LOCK.ACQUIRE {key} bob TTL 60000 WAIT 60000"));
         eventually("bob waits", || (ann.run(&format!("LOCK.POSITION {key} bob")) == Reply::Int(1)).then_some(()));
@@ -150,7 +153,8 @@ fn transactions_have_one_slot() {
 fn blocking_commands_block_only_their_own_client() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     let lockgate = cluster.lockgate();
-    let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
+    let mut ann = lockgate.wire();
+    let mut bob = lockgate.wire();
     ann.ask_line("BLPOP list 60");
     assert_eq!(bob.run("SET k v"), OK());
     cluster.servers[cluster.master_of("list")].await_blocked("blpop", 1);
@@ -168,7 +172,9 @@ fn blocking_commands_block_only_their_own_client() {
 fn who_subscribes_hears_what_is_published_through_whichever_node() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     let lockgate = cluster.lockgate();
-    let (mut ann, mut bob, mut cat) = (lockgate.wire(), lockgate.wire3(), lockgate.wire());
+    let mut ann = lockgate.wire();
+    let mut bob = lockgate.wire3();
+    let mut cat = lockgate.wire();
     ann.ask_line("SUBSCRIBE news talk");
     assert_eq!(ann.reply(), Reply::Array(vec![Reply::bulk("subscribe"), Reply::bulk("news"), Reply::Int(1)]));
     assert_eq!(ann.reply(), Reply::Array(vec![Reply::bulk("subscribe"), Reply::bulk("talk"), Reply::Int(2)]));
@@ -199,7 +205,8 @@ fn who_subscribes_hears_what_is_published_through_whichever_node() {
 fn what_is_read_is_tracked_on_every_master() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     let lockgate = cluster.lockgate();
-    let (mut ann, mut bob) = (lockgate.wire3(), lockgate.wire());
+    let mut ann = lockgate.wire3();
+    let mut bob = lockgate.wire();
     assert_eq!(ann.run("CLIENT TRACKING ON"), OK());
     for at in 0..3 {
         let key = cluster.key_on(at, "k");
@@ -213,7 +220,8 @@ fn what_is_read_is_tracked_on_every_master() {
 fn reading_a_large_value_does_not_end_the_tracking() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     let lockgate = cluster.lockgate();
-    let (mut ann, mut bob) = (lockgate.wire3(), lockgate.wire());
+    let mut ann = lockgate.wire3();
+    let mut bob = lockgate.wire();
     let value = "x".repeat(3 << 20);
     assert_eq!(Reply::parse(&bob.call(&["SET", "large", &value])), OK());
     assert_eq!(ann.run("CLIENT TRACKING ON"), OK());
@@ -306,7 +314,8 @@ fn slots_that_move_in_one_piece_under_load_go_unnoticed_on_valkey_91() {
         for slot in 0..8 {
             let key = format!("{{s{slot}}}0");
             let from = cluster.master_of(&key);
-            let (number, to) = (cluster.slot(&key), (from + 1) % 3);
+            let number = cluster.slot(&key);
+            let to = (from + 1) % 3;
             let line = format!("CLUSTER MIGRATESLOTS SLOTSRANGE {number} {number} NODE {}", cluster.id(to));
             assert_eq!(cluster.servers[from].side_wire().run(&line), OK());
             eventually("the slot is there", || (cluster.master_of(&key) == to).then_some(()));
@@ -318,7 +327,8 @@ fn slots_that_move_in_one_piece_under_load_go_unnoticed_on_valkey_91() {
 fn a_lock_can_be_had_while_its_slot_is_on_its_way() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     let lockgate = cluster.lockgate();
-    let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
+    let mut ann = lockgate.wire();
+    let mut bob = lockgate.wire();
     let mut fence = ann.run("LOCK.ACQUIRE lock ann TTL 60000").int();
     bob.ask_line("LOCK.ACQUIRE lock bob TTL 60000 WAIT 60000");
     eventually("bob waits", || (ann.run("LOCK.POSITION lock bob") == Reply::Int(1)).then_some(()));
@@ -337,11 +347,13 @@ fn a_master_dies_and_its_replica_takes_over() {
     let mut cluster = Cluster::start(ServerKind::Redis70);
     let lockgate = cluster.lockgate();
     let mut ann = lockgate.wire();
-    let (dying, living) = (cluster.key_on(0, "lock"), cluster.key_on(1, "lock"));
+    let dying = cluster.key_on(0, "lock");
+    let living = cluster.key_on(1, "lock");
     let first = ann.run(&format!("LOCK.ACQUIRE {dying} ann TTL 600000")).int();
     assert!(ann.run(&format!("LOCK.ACQUIRE {living} ann TTL 600000")).int() > 0);
     ann.run("WAIT 1 5000");
-    let (mut bob, mut cat) = (lockgate.wire(), lockgate.wire());
+    let mut bob = lockgate.wire();
+    let mut cat = lockgate.wire();
     bob.ask_line(&format!("LOCK.ACQUIRE {dying} bob TTL 60000 WAIT 60000"));
     cat.ask_line(&format!("LOCK.ACQUIRE {living} cat TTL 60000 WAIT 60000"));
     for (key, who) in [(&dying, "bob"), (&living, "cat")] {
@@ -415,8 +427,8 @@ fn masters_that_hand_over_to_their_replicas_under_load_go_unnoticed() {
 
 #[test]
 fn a_node_of_another_cluster_at_a_listed_address_is_ignored() {
-    let (cluster, foreign) =
-        (Cluster::with(ServerKind::Redis70, 2, false, &[]), Cluster::with(ServerKind::Redis70, 3, false, &[]));
+    let cluster = Cluster::with(ServerKind::Redis70, 2, false, &[]);
+    let foreign = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     // The third master of the other cluster has the highest epoch of all.
     let lockgate = Lockgate::serve(&["--upstream", &format!("{},{}", cluster.url(), foreign.servers[2].addr())], None);
     let key = foreign.key_on(2, "lock:");

@@ -53,7 +53,8 @@ fn cluster_clients_stay_with_lockgate_before_a_cluster_and_before_one_server() {
 #[test]
 fn redis_benchmark_uses_two_nodes_and_a_lost_node_is_left_out() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
-    let (a, mut b) = (cluster.lockgate(), cluster.lockgate());
+    let a = cluster.lockgate();
+    let mut b = cluster.lockgate();
     eventually("both are told", || (a.wire().run("CLUSTER SLOTS").items().len() == 2).then_some(()));
     let port = a.port().to_string();
     let args = ["--cluster", "-p", &port, "-t", "set,get,mset", "-n", "300", "-c", "4", "-P", "4", "-q"];
@@ -227,7 +228,8 @@ fn stdout_of(output: &Output) -> String {
 #[test]
 fn the_command_line_sees_the_locks_of_all_masters() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
-    let (url, gate) = (cluster.url(), cluster.lockgate());
+    let url = cluster.url();
+    let gate = cluster.lockgate();
     let mut wire = gate.wire();
     let keys: Vec<String> = (0..3).map(|at| cluster.key_on(at, "job")).collect();
     let fences: Vec<i64> =

@@ -98,7 +98,8 @@ fn a_link_that_is_lost_while_the_server_is_busy_is_killed_afterwards() {
     let mut ann = fixture.lockgate.wire();
     let fixture = fixture.warmed_up(&mut ann);
     fixture.send_delayed(&mut ann, &acquire());
-    let (mut script, mut direct) = (fixture.server.wire(), fixture.server.wire());
+    let mut script = fixture.server.wire();
+    let mut direct = fixture.server.wire();
     script.ask(&["EVAL", "while true do end", "0"]);
     eventually("the server is busy", || direct.run("PING").is_error("BUSY").then_some(()));
     fixture.interceptor.relay.close_links();
@@ -112,7 +113,8 @@ fn a_link_that_is_lost_while_the_server_is_busy_is_killed_afterwards() {
 #[test]
 fn a_waiter_who_has_gone_is_not_registered_late() {
     let fixture = LostLinkFixture::new();
-    let (mut ann, mut bob) = (fixture.lockgate.wire(), fixture.lockgate.wire());
+    let mut ann = fixture.lockgate.wire();
+    let mut bob = fixture.lockgate.wire();
     let fixture = fixture.warmed_up(&mut ann);
     ann.acquires(DELAYED_KEY, "ann");
     fixture.send_delayed(&mut bob, &command(&["LOCK.ACQUIRE", DELAYED_KEY, "bob", "WAIT", "600000"]));
@@ -143,7 +145,8 @@ fn what_a_connection_with_a_link_of_its_own_had_sent_never_runs_late() {
 #[test]
 fn what_was_sent_for_a_client_whose_connection_ends_runs_as_without_lockgate() {
     let fixture = LostLinkFixture::new();
-    let (mut ann, mut other) = (fixture.lockgate.wire3(), fixture.lockgate.wire());
+    let mut ann = fixture.lockgate.wire3();
+    let mut other = fixture.lockgate.wire();
     ann.run("SUBSCRIBE c");
     fixture.send_delayed(&mut ann, &command(&["SET", DELAYED_KEY, "left"]));
     drop(ann);
@@ -227,7 +230,8 @@ fn where_lockgate_may_end_no_links_it_says_so_once_and_goes_on() {
 #[test]
 fn a_link_that_was_only_slow_still_delivers_its_replies() {
     let fixture = LostLinkFixture::new();
-    let (mut ann, mut plain) = (fixture.lockgate.wire(), fixture.lockgate.wire());
+    let mut ann = fixture.lockgate.wire();
+    let mut plain = fixture.lockgate.wire();
     let fixture = fixture.warmed_up(&mut ann);
     assert_eq!(plain.run("SET k v"), Reply::Simple("OK".into()));
     fixture.server.freeze();

@@ -63,8 +63,10 @@ fn waiters_of_two_nodes_are_granted_in_order_with_growing_fences() {
 #[test]
 fn a_waiter_follows_every_way_in_which_a_lock_ends() {
     on_each_profile("", |service, nodes| {
-        let (mut holder, mut waiter) = (nodes[0].wire(), nodes[1].wire());
-        let (mut direct, mut forwarded) = (service.wire(), nodes[0].wire());
+        let mut holder = nodes[0].wire();
+        let mut waiter = nodes[1].wire();
+        let mut direct = service.wire();
+        let mut forwarded = nodes[0].wire();
         for (is_direct, end) in [
             (false, &["EVAL", RELEASE_SCRIPT, "1", "lock:a", "ann"][..]),
             (false, &["DEL", "lock:a"]),
@@ -94,12 +96,15 @@ fn pipelines_guards_renewals_and_listings_work() {
         let fence = wire.run("LOCK.ACQUIRE {a}:lock ann TTL 1000 KEEPALIVE").int();
         assert_eq!(wire.run(&format!("LOCK.GUARD {{a}}:lock {fence} SET {{a}}:data 1")), ok());
         assert!(wire.run(&format!("LOCK.GUARD {{a}}:lock {} SET {{a}}:data 2", fence - 1)).is_error("FENCED"));
-        let (mut direct, mut last_ttl) = (service.wire(), i64::MAX);
+        let mut direct = service.wire();
+        let mut last_ttl = i64::MAX;
         eventually("the lease is renewed", || {
             let ttl = direct.run("PTTL {a}:lock").int();
             (ttl > std::mem::replace(&mut last_ttl, ttl)).then_some(())
         });
-        let (mut observer, mut cursor, mut listed) = (other.wire(), "0".to_owned(), 0);
+        let mut observer = other.wire();
+        let mut cursor = "0".to_owned();
+        let mut listed = 0;
         while listed == 0 || cursor != "0" {
             let page = observer.run(&format!("LOCK.LIST {cursor} MATCH job:* COUNT 1000"));
             (cursor, listed) = (page.items()[0].text(), listed + page.items()[1].items().len());
@@ -133,7 +138,8 @@ fn three_client_libraries_exclude_each_other() {
             ("python_redis_lock.py", "")
         };
         let start = |(number, (script, variant)): (usize, (&str, &str))| {
-            let (port, counter) = (nodes[number % 2].port().to_string(), format!("counter:{number}"));
+            let port = nodes[number % 2].port().to_string();
+            let counter = format!("counter:{number}");
             (script.to_owned(), client_script(script).args([&port, &counter, variant]).spawn().unwrap())
         };
         let scripts = [script, ("redlock.mjs", "ioredis5"), ("node-redis.mjs", resp)];
@@ -148,7 +154,8 @@ fn held_locks_are_restored_when_the_service_loses_them() {
     // `recovery::topologies` covers clusters.
     let profiles = Profile::selected().into_iter().filter(|profile| profile.topology != Topology::Cluster).collect();
     on_profiles(profiles, "", |service, [node, other]| {
-        let (mut ann, mut bob) = (node.wire(), other.wire());
+        let mut ann = node.wire();
+        let mut bob = other.wire();
         let keys: Vec<String> = (0..10).map(|number| format!("job:{number}")).collect();
         let fences: Vec<i64> =
             keys.iter().map(|key| ann.run(&format!("LOCK.ACQUIRE {key} ann TTL 600000")).int()).collect();

@@ -159,7 +159,9 @@ fn status_commands_work_during_an_outage_for_authorized_clients() {
 #[test]
 fn a_connection_closes_if_its_command_may_have_run() {
     let mut fixture = Fixture::with_config(SHORT_HOLD);
-    let (mut ann, mut bob, mut own) = (fixture.client(), fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
+    let mut own = fixture.client();
     assert_eq!(bob.run("SET k v"), OK());
     assert_eq!(own.run("WATCH k"), OK());
     fixture.server.freeze();
@@ -260,7 +262,8 @@ fn a_master_that_is_replaced_behind_its_address_is_left_although_its_links_stand
     let new = RedisServer::start_with(ServerKind::Redis70, &["--replicaof", "127.0.0.1", &of_old]);
     let address = Relay::start(old.addr());
     let lockgate = Lockgate::serve(&["--upstream", &format!("redis://{}", address.addr())], None);
-    let (mut shares, mut owns) = (lockgate.wire(), lockgate.wire());
+    let mut shares = lockgate.wire();
+    let mut owns = lockgate.wire();
     assert_eq!(shares.run("SET k before"), OK());
     assert_eq!(owns.run("WATCH k"), OK());
     assert!(matches!(shares.run("LOCK.ACQUIRE lock ann TTL 60000 KEEPALIVE"), Reply::Int(_)));

@@ -25,7 +25,8 @@ fn everywhere(who: Option<&str>) -> Vec<Option<String>> {
 on_each_server!(a_lock_is_written_to_and_released_from_every_master);
 fn a_lock_is_written_to_and_released_from_every_master(kind: ServerKind) {
     let quorum = Quorum::with(kind, "", "");
-    let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
+    let mut ann = quorum.lockgate.wire();
+    let mut bob = quorum.lockgate.wire();
     let first = ann.acquires("job", "ann");
     eventually("all have it", || (quorum.holders("job") == everywhere(Some("ann"))).then_some(()));
     assert_eq!(bob.run("LOCK.ACQUIRE job bob"), Reply::Nil, "{kind:?}");
@@ -133,7 +134,8 @@ fn writes_to_lock_keys_reach_every_master_and_others_the_first() {
 #[test]
 fn writing_the_same_value_frees_no_other_clients_lock() {
     let quorum = Quorum::start();
-    let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
+    let mut ann = quorum.lockgate.wire();
+    let mut bob = quorum.lockgate.wire();
     assert_eq!(ann.run("SET lock:1 1 NX PX 60000"), OK());
     for _ in 0..20 {
         assert_eq!(bob.run("SET lock:1 1 NX PX 60000"), Reply::Nil);
@@ -282,7 +284,8 @@ fn an_uncontended_lock_costs_at_most_one_round_trip_more_than_on_one_master() {
     // Now every round needs the second master, so its requests are the rounds. That the masters are asked at the same time is shown by
     // `one_that_stands_still_holds_up_nobody`.
     quorum.masters[2].kill();
-    let (master, mut ann) = (&quorum.masters[1], quorum.lockgate.wire());
+    let master = &quorum.masters[1];
+    let mut ann = quorum.lockgate.wire();
     assert_eq!(costs(master, &mut ann), [2, 1], "a counter that is ahead of the node costs a second round");
     for _ in 0..10 {
         assert_eq!(costs(master, &mut ann), [1, 1]);

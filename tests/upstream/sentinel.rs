@@ -255,7 +255,8 @@ fn demote(server: &RedisServer) {
 #[test]
 fn readonly_from_a_demoted_master_reaches_no_client() {
     let ([old, new], sentinel, lockgate) = start_manual_failover_setup();
-    let (mut shared, mut own) = (lockgate.wire(), lockgate.wire());
+    let mut shared = lockgate.wire();
+    let mut own = lockgate.wire();
     assert_eq!((shared.run("SET k 1"), own.run("WATCH k")), (OK(), OK()));
     // Unlike Sentinel, this closes no connection.
     demote(&old);
@@ -333,7 +334,8 @@ fn a_failed_master_that_returns_during_the_promotion_gets_no_write() {
     eventually("the Sentinel knows it", || (sentinel.field("num-slaves") == "1").then_some(()));
     let url = format!("redis-sentinel://127.0.0.1:{}/{MASTER_NAME}", sentinel.port());
     let lockgate = Lockgate::serve(&["--upstream", &url], Some("links.hold = '60s'"));
-    let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
+    let mut ann = lockgate.wire();
+    let mut bob = lockgate.wire();
     assert_eq!((ann.run("SET k 1"), bob.run("SET lock:1 bob NX PX 60000")), (OK(), OK()));
     old.kill();
     eventually("it is missed", || lockgate.output().contains("the upstream is down").then_some(()));

@@ -31,7 +31,8 @@ fn unmodified_clients_stay_with_lockgate() {
 #[test]
 fn other_nodes_are_the_other_sentinels() {
     let server = RedisServer::start();
-    let (a, b) = (Lockgate::for_server(&server), Lockgate::for_server(&server));
+    let a = Lockgate::for_server(&server);
+    let b = Lockgate::for_server(&server);
     let mut wire = a.wire();
     let port = b.port().to_string();
     eventually("the other node is told", || {

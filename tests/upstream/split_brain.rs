@@ -24,7 +24,9 @@ enum Step {
 #[test]
 fn two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences() {
     run_in_namespace("two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences", || {
-        let ((tell, reported), (is_at, at), (step, steps)) = (channel::<u16>(), channel::<i64>(), channel::<Step>());
+        let (tell, reported) = channel::<u16>();
+        let (is_at, at) = channel::<i64>();
+        let (step, steps) = channel::<Step>();
         let other = spawn_on_remote_host(move || {
             let of_master = format!("{LOCAL_IP} {}", reported.recv().unwrap());
             let replica = RedisServer::start_with(

@@ -163,7 +163,8 @@ struct ProtectedModeMock {
 impl ProtectedModeMock {
     fn start() -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
-        let (addr, should_stop) = (listener.local_addr().unwrap(), Arc::new(AtomicBool::new(false)));
+        let addr = listener.local_addr().unwrap();
+        let should_stop = Arc::new(AtomicBool::new(false));
         std::thread::spawn({
             let should_stop = should_stop.clone();
             move || {

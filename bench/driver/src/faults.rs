@@ -22,7 +22,8 @@ pub async fn hold<C: LockClient>(addresses: &[String], lease_ms: u64) -> Result<
 }
 
 pub async fn survive<C: LockClient>(addresses: &[String], lease_ms: u64) -> Result<()> {
-    let (mut holder, mut held) = (C::connect(addresses, lease_ms).await?, Vec::new());
+    let mut holder = C::connect(addresses, lease_ms).await?;
+    let mut held = Vec::new();
     println!("connected");
     let acquire = async {
         for key in 0..=u32::MAX {
@@ -36,7 +37,8 @@ pub async fn survive<C: LockClient>(addresses: &[String], lease_ms: u64) -> Resu
         () = acquire => None,
     };
     let mut rival = C::connect(&split_addresses(&line.context("no addresses were given")?), lease_ms).await?;
-    let (mut lost, failed_over_at) = (0, Instant::now());
+    let mut lost = 0;
+    let failed_over_at = Instant::now();
     for (key, _) in &held {
         lost += loop {
             match rival.is_free(*key).await {

@@ -56,7 +56,8 @@ fn percentiles(histogram: &Histogram<u64>) -> Value {
 
 /// 1 if all clients were served equally often, and 1/n if only one was.
 fn jain_index(counts: &[u64]) -> f64 {
-    let (sum, squares) = (counts.iter().sum::<u64>(), counts.iter().map(|count| count * count).sum::<u64>());
+    let sum = counts.iter().sum::<u64>();
+    let squares = counts.iter().map(|count| count * count).sum::<u64>();
     (sum * sum) as f64 / (counts.len() as u64 * squares).max(1) as f64
 }
 
@@ -78,7 +79,8 @@ impl Load {
         let tasks =
             clients.into_iter().map(|client| tokio::task::spawn_local(self.drive(client, figures.clone(), started_at)));
         let (counts, _clients): (Vec<u64>, Vec<C>) = try_join_all(tasks).await?.into_iter().collect::<Result<_>>()?;
-        let (pair_us, hand_over_us) = (figures.borrow().pair_us.clone(), figures.borrow().hand_over_us.clone());
+        let pair_us = figures.borrow().pair_us.clone();
+        let hand_over_us = figures.borrow().hand_over_us.clone();
         let figures = json!({
             "pairs": pair_us.len(),
             "seconds": started_at.elapsed().as_secs_f64(),
@@ -98,7 +100,9 @@ impl Load {
         figures: Rc<RefCell<Figures>>,
         started_at: Instant,
     ) -> Result<(u64, C)> {
-        let (ends_at, mut planned_at, mut grants) = (started_at + Duration::from_secs_f64(self.seconds), started_at, 0);
+        let ends_at = started_at + Duration::from_secs_f64(self.seconds);
+        let mut planned_at = started_at;
+        let mut grants = 0;
         loop {
             let mut begun_at = Instant::now();
             if let Some(rate) = self.rate {

@@ -22,7 +22,8 @@ impl LockClient for Session {
     }
 
     async fn acquire(&mut self, key: u32) -> Result<String> {
-        let (folder, parent) = (folder(key), CreateMode::Persistent.with_acls(Acls::anyone_all()));
+        let folder = folder(key);
+        let parent = CreateMode::Persistent.with_acls(Acls::anyone_all());
         let options = LockOptions::new(Acls::anyone_all()).with_ancestor_options(parent)?;
         // Dropping it would release the lock in the background, where the release could not be timed.
         let lock = self.0.lock(LockPrefix::new_curator(&folder, "lock-")?, b"", options).await?;

@@ -15,10 +15,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [library, url, count] = &arguments[..] else { return Err("usage: free_lock LIBRARY URL COUNT".into()) };
     let client = redis::Client::open(url.as_str())?;
-    let (locks, manager) = (Locks::new(&client), LockManager::from_clients(vec![client]));
+    let locks = Locks::new(&client);
+    let manager = LockManager::from_clients(vec![client]);
     let mut times = Vec::new();
     for number in 0..count.parse::<u32>()? {
-        let (key, started_at) = (format!("lock:{library}:{number}"), Instant::now());
+        let key = format!("lock:{library}:{number}");
+        let started_at = Instant::now();
         match library.as_str() {
             "lockgate" => locks.acquire(key).ttl(TTL).await?.release().await?,
             "rslock" => manager.unlock(&manager.lock(key.as_bytes(), TTL).await?).await,

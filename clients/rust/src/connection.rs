@@ -304,8 +304,11 @@ impl Connection {
             };
             for entry in entries.items() {
                 let text = |name| entry.field(name).text().unwrap_or_default();
-                let (fence, ttl) = (entry.field("fence").number(), entry.field("ttl").millis().unwrap_or_default());
-                let (event, reason, connection) = (text("event"), text("reason"), self.clone());
+                let fence = entry.field("fence").number();
+                let ttl = entry.field("ttl").millis().unwrap_or_default();
+                let event = text("event");
+                let reason = text("reason");
+                let connection = self.clone();
                 self.deliver(
                     (text("key"), text("owner")),
                     Outcome { event, fence, ttl, reason, polled_at, connection },
@@ -327,7 +330,9 @@ impl Connection {
             }
             // A user who may not poll is told of a loss in this way.
             if kind == "lock.lost" {
-                let (event, polled_at, connection) = ("lost".to_owned(), Instant::now(), self.clone());
+                let event = "lost".to_owned();
+                let polled_at = Instant::now();
+                let connection = self.clone();
                 let outcome =
                     Outcome { event, fence: None, ttl: Duration::ZERO, reason: text(2), polled_at, connection };
                 self.deliver((text(0), text(1)), outcome);

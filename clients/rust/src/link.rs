@@ -43,7 +43,8 @@ pub(crate) struct Link {
 impl Link {
     pub fn new(session: &Arc<Session>, key: &str, owner: &str) -> Self {
         let (mailbox, outcomes) = mpsc::unbounded_channel();
-        let (name, unanswered) = (Arc::new((key.to_owned(), owner.to_owned())), watch::Sender::new(()));
+        let name = Arc::new((key.to_owned(), owner.to_owned()));
+        let unanswered = watch::Sender::new(());
         Link { session: session.clone(), home: None, sent_count: 0, name, mailbox, outcomes, unanswered }
     }
 
@@ -56,7 +57,8 @@ impl Link {
     pub async fn call(&mut self, command: impl Fn() -> Cmd, patience: Duration) -> Result<Reply, Error> {
         let session = self.session.clone();
         let mut next = Some(session.connect(Role::Regular).await?);
-        let (mut copies, mut asked) = (FuturesUnordered::new(), Vec::<Arc<Connection>>::new());
+        let mut copies = FuturesUnordered::new();
+        let mut asked = Vec::<Arc<Connection>>::new();
         let mut spare = pin!(OptionFuture::from(None));
         let mut awaits_spare = false;
         loop {
@@ -90,8 +92,11 @@ impl Link {
         command: Cmd,
     ) -> impl Future<Output = Result<Reply, Error>> + use<> {
         self.sent_count += 1;
-        let (session, attachment) = (self.session.clone(), connection.attach(&self.name, &self.mailbox));
-        let (sent_at, call, token) = (Instant::now(), connection.call(command), self.unanswered.subscribe());
+        let session = self.session.clone();
+        let attachment = connection.attach(&self.name, &self.mailbox);
+        let sent_at = Instant::now();
+        let call = connection.call(command);
+        let token = self.unanswered.subscribe();
         let call = Detachable(Some(call.inspect(move |_| drop(token)).boxed()));
         async move {
             let value = call.await.inspect_err(|error| session.report_failure(&attachment.connection, error))?;

@@ -202,7 +202,8 @@ mod tests {
             let nodes = directory.candidates(None);
             assert_eq!(addresses(&nodes), expected);
             let [given, peer] = [0, 1].map(|at| {
-                let (address, settings) = (nodes[at].info.addr(), nodes[at].info.redis_settings());
+                let address = nodes[at].info.addr();
+                let settings = nodes[at].info.redis_settings();
                 (std::mem::discriminant(address), settings.password(), settings.db())
             });
             assert_eq!(peer, given);
@@ -211,7 +212,8 @@ mod tests {
 
     #[test]
     fn a_departed_peer_is_kept_for_a_while_and_a_failing_node_comes_last() {
-        let (source, start) = (server("redis://a:1"), Instant::now());
+        let source = server("redis://a:1");
+        let start = Instant::now();
         let mut directory = Directory::new(vec![source.clone(), server("redis://b:1")]);
         directory.record_node_list(&source, &node_list("a:1 b:1 c:1"), start);
         directory.record_node_list(&source, &node_list("a:1"), start + PEER_RETENTION / 2);

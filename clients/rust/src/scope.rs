@@ -57,7 +57,8 @@ impl Scope {
         deadline: Option<Instant>,
     ) -> Entry {
         let entry = Hold::create(key, self.stored_key(key), owner, options.clone(), self.session.clone());
-        let (scope, hold) = (self.clone(), entry.0.clone());
+        let scope = self.clone();
+        let hold = entry.0.clone();
         self.holds.lock().entry(hold.stored_key.clone()).or_default().push(Arc::downgrade(&hold));
         let task = crate::hold::run(hold.clone(), turn, deadline);
         let forget = OnDrop(move || scope.forget(&hold));

@@ -152,7 +152,8 @@ impl Session {
     /// Tries the nodes in order, without waiting for one that hangs.
     async fn open(&self, role: Role, last: Option<&ConnectionAddr>) -> Result<Arc<Connection>, Error> {
         let mut candidates = self.nodes.lock().candidates(last).into_iter();
-        let (mut attempts, mut failure) = (FuturesUnordered::new(), None::<Error>);
+        let mut attempts = FuturesUnordered::new();
+        let mut failure = None::<Error>;
         loop {
             if let Some(node) = candidates.next() {
                 attempts.push(Connection::open(self.connector.as_deref(), &self.nodes, node, role));

@@ -54,7 +54,8 @@ pub fn execute_acl(
     now_ms: u64,
     fill_random: impl FnOnce(&mut [u8]),
 ) -> AclCommandResult {
-    let (catalog, resp) = (Arc::clone(users.catalog()), caller.resp);
+    let catalog = Arc::clone(users.catalog());
+    let resp = caller.resp;
     let subcommand = args.get(1).copied().unwrap_or_default();
     let CommandLookup::Command(id) = catalog.find(args) else {
         return AclCommandResult::Reply(subcommand_error(b"unknown subcommand", subcommand));
@@ -125,7 +126,8 @@ fn acl_cat_reply(name: &[u8], catalog: &Catalog, resp: Resp) -> Vec<u8> {
 }
 
 fn acl_dryrun_reply(name: &[u8], args: &[&[u8]], caller: AclCaller<'_>, users: &Users) -> Vec<u8> {
-    let (AclCaller { db, database_count, resp, .. }, catalog) = (caller, users.catalog());
+    let AclCaller { db, database_count, resp, .. } = caller;
+    let catalog = users.catalog();
     let Some(user) = users.get(name) else { return encode_error(&[b"User '", name, b"' not found"]) };
     let CommandLookup::Command(command) = catalog.find(args) else {
         return encode_error(&[b"Command '", args[0], b"' not found"]);

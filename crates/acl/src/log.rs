@@ -114,7 +114,10 @@ impl AclLog {
                 (1, self.next_id - 1, now_ms)
             }
         };
-        let (object, user, client_info, updated_ms) = (object.into(), user.into(), client_info.into(), now_ms);
+        let object = object.into();
+        let user = user.into();
+        let client_info = client_info.into();
+        let updated_ms = now_ms;
         let entry = AclLogEntry { count, reason, context, object, user, client_info, id, created_ms, updated_ms };
         self.entries.push_front(entry);
         self.entries.truncate(self.entries_max);

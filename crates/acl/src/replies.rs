@@ -9,8 +9,8 @@ use lockgate_resp::protocol::frame::{self, Value};
 
 pub(super) fn getuser_reply(users: &Users, name: &[u8], resp: Resp) -> Vec<u8> {
     let Some(user) = users.get(name) else { return Value::Null.encode(resp) };
-    let (passwords, selectors) =
-        (Vec::from_iter(user.password_hashes()), user.selectors(users.catalog(), users.dialect()));
+    let passwords = Vec::from_iter(user.password_hashes());
+    let selectors = user.selectors(users.catalog(), users.dialect());
     let mut fields = vec![
         ("flags", Value::Set(user.flags().into_iter().map(Value::bulk).collect())),
         ("passwords", Value::Array(passwords.iter().map(Value::bulk).collect())),
@@ -32,7 +32,8 @@ fn getuser_selector_fields(text: &SelectorDescription) -> Vec<(&str, Value<'_>)>
 /// The reply to `ACL LOG count`. Servers before 7.2 omit entry IDs and timestamps.
 pub(super) fn log(log: &AclLog, count: usize, dialect: Dialect, resp: Resp, now_ms: u64) -> Vec<u8> {
     let integer = |number: u64| Value::Integer(i64::try_from(number).unwrap_or(i64::MAX));
-    let (entries, mut out) = (log.entries().take(count), Vec::new());
+    let entries = log.entries().take(count);
+    let mut out = Vec::new();
     frame::write_array_header(entries.len(), &mut out);
     for entry in entries {
         let age = entry.age_s(now_ms).to_string();

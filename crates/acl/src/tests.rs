@@ -242,7 +242,8 @@ fn rules_survive_a_catalog_change() {
 fn subscriptions_end_with_the_rule_that_allowed_them() {
     let user = |rules: &str| Arc::clone(users_with(rules).get(b"u").expect("the user exists"));
     let stays_subscribed = |before: &str, after: &str| {
-        let (channels, patterns) = ([&b"news:1"[..]], [&b"a*"[..]]);
+        let channels = [&b"news:1"[..]];
+        let patterns = [&b"a*"[..]];
         may_stay_subscribed(&user(before), &user(after), channels.into_iter(), patterns.into_iter())
     };
     assert!(stays_subscribed("&news:* &a*", "&a* &news:* &more"), "nothing was taken away");

@@ -98,7 +98,8 @@ impl Users {
         };
         for rule in &rules {
             user.apply_rule(rule, &self.catalog, self.dialect).map_err(|error| {
-                let (rule, error) = (truncate_at_nul(rule), error.to_string());
+                let rule = truncate_at_nul(rule);
+                let error = error.to_string();
                 to_single_line([b"Error in ACL SETUSER modifier '", rule, b"': ", error.as_bytes()].concat())
             })?;
         }

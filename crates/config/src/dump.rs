@@ -18,7 +18,8 @@ fn render_config(config: &Config, with_descriptions: bool, trailing_comment: &dy
         let lines: String = pairs.into_iter().map(|pair| pair + "\n").collect();
         format!("\n{header}{}\n{lines}", trailing_comment(key))
     };
-    let (mut out, mut table) = (String::new(), "");
+    let mut out = String::new();
+    let mut table = "";
     for key in KEYS.iter().filter(|key| key.reload_policy != ReloadPolicy::Never) {
         let (key_table, name) = key.name.rsplit_once('.').unwrap_or(("", key.name));
         if key_table != table {

@@ -75,7 +75,8 @@ impl PasswordSource {
 fn read_password(path: &Path) -> Result<String, PasswordError> {
     let text = text_file::read_text_file(path, FILE_MAX_MB).and_then(|bytes| text_file::to_utf8(path, bytes))?;
     let line_breaks = ['\r', '\n'];
-    let (content_start, content_end) = (text.len() - text.trim_start().len(), text.trim_end().len());
+    let content_start = text.len() - text.trim_start().len();
+    let content_end = text.trim_end().len();
     let start = text[..content_start].rfind(line_breaks).map_or(0, |at| at + 1);
     let end = text[content_end..].find(line_breaks).map_or(text.len(), |at| content_end + at);
     match text.get(start..end).unwrap_or_default() {
@@ -105,10 +106,12 @@ impl Output {
 }
 
 fn run_password_command(line: &CommandLine) -> Result<String, PasswordError> {
-    let ((mut stdout, stdout_end), (mut stderr, stderr_end)) = (Output::open()?, Output::open()?);
+    let (mut stdout, stdout_end) = Output::open()?;
+    let (mut stderr, stderr_end) = Output::open()?;
     let mut command = Command::new(&line.program);
     command.args(&line.args).stdin(Stdio::null()).stdout(stdout_end).stderr(stderr_end);
-    let (mut child, deadline) = (command.spawn()?, Instant::now() + COMMAND_TIMEOUT);
+    let mut child = command.spawn()?;
+    let deadline = Instant::now() + COMMAND_TIMEOUT;
     let status = loop {
         let status = child.try_wait()?;
         stdout.read_available();

@@ -34,7 +34,8 @@ pub enum TextFileError {
 /// files can hold any bytes. The size limit keeps a wrong path, such as a device, from exhausting memory.
 pub fn read_text_file(path: &Path, max_mb: u64) -> Result<Vec<u8>, TextFileError> {
     let file = File::open(path).map_err(|error| TextFileError::Open(path.to_owned(), error))?;
-    let (max_bytes, mut raw) = (max_mb << 20, Vec::new());
+    let max_bytes = max_mb << 20;
+    let mut raw = Vec::new();
     file.take(max_bytes + 1).read_to_end(&mut raw).map_err(|error| TextFileError::Read(path.to_owned(), error))?;
     if raw.len() as u64 > max_bytes {
         return Err(TextFileError::TooLarge(path.to_owned(), max_mb));
@@ -108,7 +109,8 @@ pub fn read_lines(input: impl Read) -> impl Iterator<Item = io::Result<Vec<u8>>>
         BufReader::new(Utf8Reader { input: BufReader::new(input), decoder: UTF_8.new_decoder(), has_ended: false });
     let mut numbers = Some(1u64..);
     std::iter::from_fn(move || {
-        let (number, mut line) = (numbers.as_mut()?.next()?, Vec::new());
+        let number = numbers.as_mut()?.next()?;
+        let mut line = Vec::new();
         match input.by_ref().take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut line) {
             Ok(0) => None,
             Ok(_) if line.pop_if(|last| *last == b'\n').is_some() || line.len() as u64 <= LINE_BYTES_MAX => {

@@ -182,7 +182,8 @@ impl TomlConverter<'_> {
     fn convert_table(&mut self, table: &DeTable<'_>, prefix: &str) -> Vec<TomlTableEntry> {
         let mut entries = Vec::new();
         for (name, value) in table {
-            let (offset, name) = (name.span().start, name.get_ref().to_string());
+            let offset = name.span().start;
+            let name = name.get_ref().to_string();
             let located_value = self.convert_value(value, &join_dotted_key(prefix, &name));
             entries.push((offset, TomlTableEntry { name, key_origin: (self.origin_at_offset)(offset), located_value }));
         }

@@ -50,7 +50,8 @@ pub fn try_parse_duration(text: &str) -> Result<Duration, UnitParseError> {
         let number: f64 = rest.parse().map_err(|_| UnitParseError::Syntax)?;
         return if number == 0.0 { Ok(Duration::ZERO) } else { Err(UnitParseError::NoUnit) };
     }
-    let (mut total, mut previous_unit) = (Duration::ZERO, Duration::MAX);
+    let mut total = Duration::ZERO;
+    let mut previous_unit = Duration::MAX;
     // Parses each number-unit pair separately, because humantime reads "1 5s" as 15 s and can overflow when it adds them.
     while !rest.is_empty() {
         let (number, after) = split_leading_number(rest);

@@ -10,7 +10,8 @@ const ASCII_ZEROS: u64 = EACH_BYTE * b'0' as u64;
 /// Splits `text` into the number that it starts with and the rest. `None` if it starts with no digit, or the number overflows.
 #[inline]
 pub fn split_number(text: &[u8]) -> Option<(u64, &[u8])> {
-    let (mut number, mut rest) = (0u64, text);
+    let mut number = 0u64;
+    let mut rest = text;
     while let Some((group, after)) = rest.split_first_chunk()
         && let Some(group) = parse_group(*group)
     {

@@ -335,7 +335,8 @@ impl CallId {
     /// Writes two digits per division, because each grant encodes its call ID twice.
     #[inline]
     fn to_base36(self, buffer: &mut Base36Buffer) -> &[u8] {
-        let (mut at, mut rest) = (buffer.len(), self.0);
+        let mut at = buffer.len();
+        let mut rest = self.0;
         while at > 0 && rest > 0 {
             at -= 1;
             buffer[at] = BASE36_PAIRS[(rest % BASE36_PAIRS.len() as u64) as usize];
@@ -354,7 +355,8 @@ type Base36Buffer = [[u8; 2]; 7];
 /// The numbers below 36², each as two digits.
 static BASE36_PAIRS: [[u8; 2]; 36 * 36] = {
     let digits = b"0123456789abcdefghijklmnopqrstuvwxyz";
-    let (mut pairs, mut number) = ([[0; 2]; 36 * 36], 0);
+    let mut pairs = [[0; 2]; 36 * 36];
+    let mut number = 0;
     while number < pairs.len() {
         pairs[number] = [digits[number / 36], digits[number % 36]];
         number += 1;

@@ -33,8 +33,9 @@ impl AcquireAttempt {
     /// The lock value that `node` writes if this `LOCK.*` attempt succeeds. `at_ms` is Unix time.
     #[inline]
     pub fn new_lock_value<'a>(&'a self, node: &'a str, at_ms: u64) -> NewValue<'a> {
-        let (owner, meta, mode) =
-            (self.value_spec.display_owner(), self.value_spec.display_meta(), self.value_spec.mode());
+        let owner = self.value_spec.display_owner();
+        let meta = self.value_spec.display_meta();
+        let mode = self.value_spec.mode();
         NewValue { meta, mode, ..NewValue::new(owner, self.priority, at_ms, node, self.call) }
     }
 }

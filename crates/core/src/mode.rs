@@ -25,7 +25,8 @@ impl LockMode {
 
     /// `None` unless `1 <= permits <= limit <= LIMIT_MAX`.
     pub fn counted(limit: u64, permits: u64) -> Option<LockMode> {
-        let (limit, permits) = (u32::try_from(limit).ok()?, u32::try_from(permits).ok()?);
+        let limit = u32::try_from(limit).ok()?;
+        let permits = u32::try_from(permits).ok()?;
         (limit <= LIMIT_MAX && (1..=limit).contains(&permits)).then_some(LockMode { limit, permits })
     }
 
@@ -75,7 +76,8 @@ impl LockMode {
 /// How many of the `waiters`, which are in rank order, one script may admit to a free lock as a group: the longest prefix that fits.
 /// Nobody passes a waiter, so writers and large requests cannot starve.
 pub fn admissible_prefix(waiters: impl Iterator<Item = LockMode>) -> usize {
-    let (mut limit, mut used) = (None, 0);
+    let mut limit = None;
+    let mut used = 0;
     let fits = |mode: &LockMode| {
         let has_room = mode.fits_beside(*limit.get_or_insert(mode.limit()), used);
         used += mode.permits();
@@ -90,7 +92,8 @@ mod tests {
 
     #[test]
     fn the_prefix_ends_at_the_first_waiter_that_does_not_fit() {
-        let (shared, exclusive) = (LockMode::SHARED, LockMode::EXCLUSIVE);
+        let shared = LockMode::SHARED;
+        let exclusive = LockMode::EXCLUSIVE;
         let counted = |limit, permits| LockMode::counted(limit, permits).expect("a valid mode");
         for (waiters, admitted) in [
             (vec![], 0),

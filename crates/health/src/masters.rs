@@ -114,7 +114,8 @@ fn vote_problem_reason(problem: &QuorumVoteProblem) -> HealthReason {
 /// Returns a reason if too few masters can vote. `excluded` lists each master that cannot: the cause, and for a restarted master the ms
 /// until it may vote again.
 fn no_majority_reason(excluded: &[(String, Option<u64>)], all: usize) -> Option<HealthReason> {
-    let (available, needed) = (all - excluded.len(), all / 2 + 1);
+    let available = all - excluded.len();
+    let needed = all / 2 + 1;
     let missing = needed.checked_sub(available).filter(|missing| *missing > 0)?;
     let mut guards_ms: Vec<u64> = excluded.iter().filter_map(|(_, guard_ms)| *guard_ms).collect();
     guards_ms.sort_unstable();

@@ -158,7 +158,8 @@ fn round_trip_penalty(
     let mut last: Vec<u64> = measurements.round_trips_us.iter().copied().collect();
     last.sort_unstable();
     let median_us = *last.get(last.len() / 2)?;
-    let (ms, threshold) = (median_us as f64 / 1000.0, limits.slow_round_trip_ms);
+    let ms = median_us as f64 / 1000.0;
+    let threshold = limits.slow_round_trip_ms;
     if median_us > limit_us {
         return Some((40, format!("round trips take {ms:.0} ms, more than health.timeout_threshold = {threshold} ms")));
     }

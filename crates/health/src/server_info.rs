@@ -44,7 +44,8 @@ pub struct ServerInfo {
 impl ServerInfo {
     pub(crate) fn parse(info: &str) -> Self {
         let mut parsed = ServerInfo { last_snapshot_ok: true, aof_write_ok: true, ..ServerInfo::default() };
-        let (mut product, mut version) = ("Redis", "");
+        let mut product = "Redis";
+        let mut version = "";
         for (name, value) in info.lines().filter_map(|line| line.trim_end().split_once(':')) {
             let number = || value.parse().unwrap_or(0);
             match name {

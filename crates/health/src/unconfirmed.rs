@@ -11,8 +11,8 @@ const DENIED_PENALTY: u8 = 10;
 
 impl HealthReport {
     pub fn with_confirmation(self, confirmation: &ConfirmationReport) -> HealthReport {
-        let (ConfirmationReport { masters, cut_off_masters, denial }, mut reasons) =
-            (confirmation, self.reasons.clone());
+        let ConfirmationReport { masters, cut_off_masters, denial } = confirmation;
+        let mut reasons = self.reasons.clone();
         if !cut_off_masters.is_empty() {
             let penalty = if cut_off_masters.len() == *masters { DOWN_PENALTY } else { UNCONFIRMED_SHARD_PENALTY };
             let message = format!(

@@ -104,7 +104,8 @@ impl Locks {
     }
 
     pub fn on_wait_notices(&self, notices: Vec<WaitNotice>) {
-        let (origin_us, now) = (self.clock_origin_us(), self.node.clock.now());
+        let origin_us = self.clock_origin_us();
+        let now = self.node.clock.now();
         for WaitNotice { key, owner, first_us, last_us, has_ended } in notices {
             let [first_at, last_at] =
                 [first_us, last_us].map(|us| MonotonicTime(us.saturating_sub(origin_us)).min(now));

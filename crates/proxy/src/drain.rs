@@ -73,7 +73,8 @@ impl ShutdownRedirect {
         if self.has_successor_process && !wants_address {
             return Some(ReconnectNotification::WITHOUT_ADDRESS);
         }
-        let (peer, local) = (client.peer.parse::<SocketAddr>().ok()?, client.local_addr.parse::<SocketAddr>().ok()?);
+        let peer = client.peer.parse::<SocketAddr>().ok()?;
+        let local = client.local_addr.parse::<SocketAddr>().ok()?;
         // Behind NAT or in a container, this socket's local address may be reachable only for a client on the same host.
         let is_same_host = peer.ip() == local.ip();
         let announced = if client.is_tls { &self.announced_tls_address } else { &self.announced_address };
@@ -154,7 +155,8 @@ mod tests {
 
     #[test]
     fn new_and_notified_connections_get_a_grace_period() {
-        let (drain, now) = (drain(true, &[]), Instant::now());
+        let drain = drain(true, &[]);
+        let now = Instant::now();
         assert!(!drain.may_close_connection(Duration::from_millis(1), None));
         assert!(drain.may_close_connection(NEW_CONNECTION_GRACE, None));
         assert!(!drain.may_close_connection(NEW_CONNECTION_GRACE, Some(now)));

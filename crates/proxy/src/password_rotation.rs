@@ -43,14 +43,16 @@ pub fn spawn_password_reader(config: &Config, lock_service: &Arc<LockService>) -
 
 impl PasswordReader {
     fn run(self) {
-        let (mut last_error, mut rotated_at) = (None, None::<Instant>);
+        let mut last_error = None;
+        let mut rotated_at = None::<Instant>;
         loop {
             self.password.begin_read(if last_error.is_some() {
                 self.interval.min(COMMAND_RETRY_INTERVAL)
             } else {
                 self.interval
             });
-            let (read, setting) = (self.source.read(), self.source.setting());
+            let read = self.source.read();
+            let setting = self.source.setting();
             let has_changed = self.password.finish_read(read.as_deref().ok());
             let Some(lock_service) = self.lock_service.upgrade() else { return };
             match &read {

@@ -162,7 +162,8 @@ pub fn build_shared_state(
         // Create the webhook's event queue before the workers start, so that it misses no event.
         lock_service.events().webhook_outbox();
     }
-    let (client_name, capabilities) = (shared_link_name(lock_service.node_id()), lock_service.capabilities().clone());
+    let client_name = shared_link_name(lock_service.node_id());
+    let capabilities = lock_service.capabilities().clone();
     let links = LinkSettings { client_name, capabilities, ..links };
     Arc::new(SharedState {
         startup_config: config.clone(),

@@ -37,7 +37,9 @@ pub struct Worker {
 impl Worker {
     /// Creates the worker for this thread. Must be called inside the thread's `LocalSet`.
     pub fn new(shared: Arc<SharedState>) -> Rc<Worker> {
-        let (registry, lock_service, state) = (shared.registry.clone(), shared.lock_service.clone(), shared.clone());
+        let registry = shared.registry.clone();
+        let lock_service = shared.lock_service.clone();
+        let state = shared.clone();
         let context = RouterContext {
             on_connected: Rc::new(move |time_us, duration| lock_service.on_master_reconnected(time_us, duration)),
             on_credentials_revoked: Rc::new(move |credentials, refused_at| {

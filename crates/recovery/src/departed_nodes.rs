@@ -148,7 +148,8 @@ impl DepartedNodes<'_> {
     }
 
     async fn read_rosters(&self) -> RosterScan {
-        let (masters, service) = (self.router.lock_masters(), self.recovery.roster_caller(self.router));
+        let masters = self.router.lock_masters();
+        let service = self.recovery.roster_caller(self.router);
         let master_of = |roster_slot| masters.iter().find(|master| homes_of(master).contains(&roster_slot));
         let slots: BTreeSet<_> = masters.iter().flat_map(homes_of).chain(self.roster_seen_at.keys().copied()).collect();
         let read = async |roster_slot: &Option<Slot>| match master_of(*roster_slot) {

@@ -87,9 +87,12 @@ impl<'a> EpochRound<'a> {
 
     /// Recovers an epoch that is new to this node.
     pub async fn recover(mut self, connections: &mut Connections<'_>) -> Result<Recovered, StoreError> {
-        let (cluster, started_at) = (self.router.cluster_state(), self.recovery.node.clock.now());
-        let (owned, round_started_at) = (self.master.keys.slots(), self.recovery.leases.now());
-        let (mut slots, mut begun_at) = (owned.clone(), Default::default());
+        let cluster = self.router.cluster_state();
+        let started_at = self.recovery.node.clock.now();
+        let owned = self.master.keys.slots();
+        let round_started_at = self.recovery.leases.now();
+        let mut slots = owned.clone();
+        let mut begun_at = Default::default();
         if let Some(cluster) = &cluster {
             cluster.slots.update(|table| {
                 (slots, self.excluded) = table.split_for_epoch_round(&owned);
@@ -131,11 +134,13 @@ impl<'a> EpochRound<'a> {
     /// Recovers an epoch without a round, if other nodes have recovered it and this one has nothing to restore. Returns whether it has.
     /// A resharding moves the roster's slot faster than a round can run.
     pub async fn recover_without_round(self, connections: &mut Connections<'_>) -> Result<bool, StoreError> {
-        let (recovery, identity) = (self.recovery, &self.epoch.identity);
+        let recovery = self.recovery;
+        let identity = &self.epoch.identity;
         // Without channels, only the roster makes this node known to the others.
         let cluster = self.router.cluster_state().filter(|_| !self.has_failed_over() && !lacks_channels(recovery));
         let Some(begun_at) = cluster.map(|cluster| cluster.slots.version()) else { return Ok(false) };
-        let (store, connection) = (&recovery.node.store, &mut connections.owner);
+        let store = &recovery.node.store;
+        let connection = &mut connections.owner;
         let started_at = self.recovery.leases.now();
         verify(connection, identity).await?;
         if !was_recovered(self.master, connection, identity).await? {
@@ -195,7 +200,8 @@ impl<'a> EpochRound<'a> {
     where
         'a: 'r,
     {
-        let (recovery, first_read) = (self.recovery, self.read_roster(connections).await);
+        let recovery = self.recovery;
+        let first_read = self.read_roster(connections).await;
         self.has_started_after_round = self.prior_knowledge == PriorKnowledge::None
             && first_read.as_ref().is_ok_and(|(roster, _)| self.is_round_long_over(roster));
         let facts = EpochFacts {

@@ -129,7 +129,8 @@ impl<'a> IndexWriter<'a> {
 
     fn next_steps(&mut self) -> Vec<(IndexWrite<'a>, IndexStep)> {
         let leases = &self.recovery.leases;
-        let (totals, now) = (leases.lease_totals(), leases.now());
+        let totals = leases.lease_totals();
+        let now = leases.now();
         let current = || self.indexes.values().filter(|index| index.master.is_some());
         let key_count: u64 = current().map(|index| index.lease_index.written.manifest.key_count).sum();
         let indexed_count: u64 = leases.ledgers().iter().map(|ledger| ledger.lock().indexed_count()).sum();
@@ -165,7 +166,8 @@ impl<'a> IndexWriter<'a> {
     fn on_result(&mut self, roster_slot: Option<Slot>, result: StepResult) {
         let leases = &self.recovery.leases;
         let Some(MasterIndex { lease_index: index, .. }) = self.indexes.get_mut(&roster_slot) else { return };
-        let (version, was_complete) = (index.written.manifest.version, !index.is_refused());
+        let version = index.written.manifest.version;
+        let was_complete = !index.is_refused();
         index.on_result(result, leases.now());
         if index.written.manifest.version != version && index.written.manifest.key_count > 0 {
             leases.request_lease_count();

@@ -133,7 +133,8 @@ impl IndexWrite<'_> {
         used.extend(found.as_ref().map(|found| found.chunks.clone()).filter(|chunks| *chunks != before.chunks));
         let first =
             Some(first_free_chunk(&used, chunks.len())).filter(|first| first + chunks.len() <= STORED_CHUNKS_MAX);
-        let (first, until) = (first.unwrap_or(0), self.new_expiry());
+        let first = first.unwrap_or(0);
+        let until = self.new_expiry();
         let manifest = IndexManifest {
             chunks: first..first + chunks.len(),
             key_count: count_keys(chunks),

@@ -28,7 +28,8 @@ pub async fn write_lease_counts(recovery: &RecoveryContext, router: &Rc<Router>)
         if store.key_layout() == KeyLayout::Sharded || peers.is_stopping() {
             continue;
         }
-        let (masters, counts) = (router.lock_masters(), store.recovery_store());
+        let masters = router.lock_masters();
+        let counts = store.recovery_store();
         let service = recovery.roster_caller(router);
         let count = count_leases(recovery);
         let writes = masters.iter().map(async |master| {
@@ -42,7 +43,8 @@ pub async fn write_lease_counts(recovery: &RecoveryContext, router: &Rc<Router>)
 }
 
 pub(super) fn count_leases(RecoveryContext { node, leases, lease_index, .. }: &RecoveryContext) -> LeaseCount {
-    let (now, now_unix_ms) = (leases.now(), node.clock.now_unix_ms());
+    let now = leases.now();
+    let now_unix_ms = node.clock.now_unix_ms();
     let mut held = LeaseTotals::default();
     let mut unindexed = LeaseTotals::default();
     for ledger in leases.ledgers() {

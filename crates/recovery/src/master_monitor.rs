@@ -218,7 +218,10 @@ impl<'a> MasterMonitor<'a> {
             // Fences have to jump before this node tells the others about them.
             self.jump_fences(&epoch.identity, &replication_info);
         }
-        let (router, address, gate, was_open) = (self.router, self.address, self.gate, epoch.is_recovered());
+        let router = self.router;
+        let address = self.address;
+        let gate = self.gate;
+        let was_open = epoch.is_recovered();
         // The other nodes look for the roster by the newest map. An open node's wait must not keep it from the next epoch.
         let has_roster_moved =
             || master_at(router, address).is_some_and(|now| now.keys.first_slot() != master.keys.first_slot());

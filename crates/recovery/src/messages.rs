@@ -213,7 +213,9 @@ impl RecoveryPeers {
         if self.leases.is_empty() {
             return origin.respond::<query::CheckAllLocks>(());
         }
-        let (rpc, sender, request_id) = (self.node.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
+        let rpc = self.node.rpc.clone();
+        let sender = origin.sender_id.to_owned();
+        let request_id = origin.request_id;
         self.checks.request_full_check(Box::new(move || rpc.respond::<query::CheckAllLocks>(&sender, request_id, &())));
     }
 
@@ -239,7 +241,9 @@ impl RecoveryPeers {
         let Some(cluster) = origin.router.cluster_state().filter(|_| self.leases.is_in_use()) else {
             return origin.respond::<query::SuspectSlots>(None);
         };
-        let (rpc, sender, request_id) = (self.node.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
+        let rpc = self.node.rpc.clone();
+        let sender = origin.sender_id.to_owned();
+        let request_id = origin.request_id;
         tokio::task::spawn_local(async move {
             let _ = tokio::time::timeout(ANSWER_TIMEOUT / 2, cluster.refresh_slot_map()).await;
             rpc.respond::<query::SuspectSlots>(&sender, request_id, &Some(suspect_slots(&cluster)));

@@ -10,7 +10,8 @@ use crate::logic::restore::{Cutoffs, Digest};
 
 /// The highest number that this node has from each counter of the slots that `has_slot` selects.
 pub fn highest_numbers(leases: &RegistryControl, has_slot: impl Fn(Slot) -> bool) -> FastMap<CounterId, u64> {
-    let (mut highest, has_slot) = (FastMap::default(), |slot| Slot::from_number(slot).is_some_and(&has_slot));
+    let mut highest = FastMap::default();
+    let has_slot = |slot| Slot::from_number(slot).is_some_and(&has_slot);
     leases
         .ledgers()
         .iter()
@@ -20,7 +21,8 @@ pub fn highest_numbers(leases: &RegistryControl, has_slot: impl Fn(Slot) -> bool
 
 /// Like [`highest_numbers`], of the leases that have time left.
 pub fn highest_lease_numbers(leases: &RegistryControl, has_slot: impl Fn(u16) -> bool) -> FastMap<CounterId, u64> {
-    let (mut highest, now) = (FastMap::default(), Some(leases.now()));
+    let mut highest = FastMap::default();
+    let now = Some(leases.now());
     leases
         .ledgers()
         .iter()

@@ -145,7 +145,8 @@ impl<'a> Restorer<'a> {
         phase: WritePhase,
         connections: &mut Connections<'_>,
     ) -> Result<(bool, ExcludedSlots), StoreError> {
-        let (ledgers, mut excluded) = (self.ledgers(), ExcludedSlots::default());
+        let ledgers = self.ledgers();
+        let mut excluded = ExcludedSlots::default();
         if let Some(ledger) = ledgers.get(self.progress.compared) {
             self.progress.compared += 1;
             let lost = restore::apply_digests(&mut ledger.lock(), &self.digests, &self.cutoffs, self.trust, self.now());

@@ -52,7 +52,8 @@ pub async fn poll_rosters(recovery: &RecoveryContext, router: &Rc<Router>) {
     if recovery.leases.gate().is_none() {
         return std::future::pending().await;
     }
-    let (interval_ms, local) = (poll_interval_ms(recovery), membership.local_node());
+    let interval_ms = poll_interval_ms(recovery);
+    let local = membership.local_node();
     let interval = Duration::from_millis(interval_ms);
     let thresholds = PollThresholds {
         until_left: (LEFT_AFTER_GRACES * settings.failover.grace_ms / interval_ms).max(POLLS_PER_GRACE),
@@ -84,7 +85,8 @@ async fn poll_master(recovery: &RecoveryContext, router: &Rc<Router>, master: &L
     if !master.links.is_available() {
         return None;
     }
-    let (service, own_name) = (recovery.roster_caller(router), recovery.peers.own_name());
+    let service = recovery.roster_caller(router);
+    let own_name = recovery.peers.own_name();
     let is_awaited_in = |roster: &Roster| roster.phase_of(&own_name) == Some(Phase::Expected);
     let roster = read_roster(&service, master.keys.first_slot()).await.ok()?;
     recovery.remember_members(&roster);

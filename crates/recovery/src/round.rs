@@ -226,7 +226,8 @@ impl RoundRunner<'_, '_> {
 
     /// The other nodes' `list`, encoded.
     async fn read_digests(&mut self, list: DigestList) -> Result<Vec<u8>, StoreError> {
-        let (tag, mut digests) = (self.digests_tag(), Vec::new());
+        let tag = self.digests_tag();
+        let mut digests = Vec::new();
         for node in self.participant.other_nodes() {
             let posted = self.connections.for_roster().read_digests(&digests_field(list, node)).await?;
             digests.extend_from_slice(posted.strip_prefix(tag.as_bytes()).unwrap_or_default());

@@ -61,8 +61,11 @@ impl<'a> SlotRounds<'a> {
         let mut rounds =
             SlotRounds { recovery, router, cluster: cluster.clone(), address, entered, roster_slot, has_met_peers };
         let grace = Duration::from_millis(recovery.node.settings.failover.grace_ms);
-        let (mut changes, mut decisions) = (cluster.slots.watch(), gate.watch_decisions());
-        let (mut connection, mut retry, mut has_dropped_round) = (None, None::<Retry>, false);
+        let mut changes = cluster.slots.watch();
+        let mut decisions = gate.watch_decisions();
+        let mut connection = None;
+        let mut retry = None::<Retry>;
+        let mut has_dropped_round = false;
         loop {
             let is_retry = retry.as_ref().is_some_and(|retry| retry.due_at <= Instant::now());
             let epoch = gate.open_epoch_at(address);
@@ -128,7 +131,9 @@ impl<'a> SlotRounds<'a> {
         wanted: Option<SlotScope>,
     ) -> bool {
         (self.entered, self.roster_slot) = (None, master.keys.steady_slot());
-        let (router, address, begun_at) = (self.router, self.address, self.cluster.slots.version());
+        let router = self.router;
+        let address = self.address;
+        let begun_at = self.cluster.slots.version();
         let host = roster_host(router, master);
         let place = |master: &LockMaster, host: &LockMaster| (master.keys.steady_slot(), host.keys.steady_slot());
         let has_roster_moved = || {
@@ -165,8 +170,8 @@ impl<'a> SlotRounds<'a> {
         };
         verify(&mut connections.owner, &epoch.identity).await?;
         let grace_ms = recovery.node.settings.failover.grace_ms;
-        let (roster_slot, lifetime_ms) =
-            (host.keys.steady_slot().ok_or_else(master_changed)?, ROSTER_LIFETIME_GRACES * grace_ms);
+        let roster_slot = host.keys.steady_slot().ok_or_else(master_changed)?;
+        let lifetime_ms = ROSTER_LIFETIME_GRACES * grace_ms;
         connections.roster_host = None;
         match master.keys.node_id().filter(|id| Some(*id) != host.keys.node_id()) {
             Some(id) => {
@@ -205,7 +210,8 @@ impl<'a> SlotRounds<'a> {
             (Err(error), _) => return Err(error),
         };
         if let Some((scope, _)) = self.entered.as_ref().filter(|(scope, _)| scope.restores_all) {
-            let (roster, has_lost_hold) = (runner.participant.roster(), runner.restorer.totals.has_lost_hold);
+            let roster = runner.participant.roster();
+            let has_lost_hold = runner.restorer.totals.has_lost_hold;
             let round = (Some(scope.slots.clone()), recovery.leases.now());
             recovery.report_recovery((&master.keys, epoch), round, roster, has_lost_hold);
         }
@@ -281,7 +287,8 @@ impl RoundDriver for SlotRounds<'_> {
         let RecordSelection::Slots(scope) = selection else {
             unreachable!("a round for slots cannot select {selection:?}")
         };
-        let (slots, leases) = (&self.cluster.slots, &self.recovery.leases);
+        let slots = &self.cluster.slots;
+        let leases = &self.recovery.leases;
         let drained_at = Instant::now() + DRAIN_TIME;
         if scope.restores_all {
             slots.update(|table| table.mark_suspect(&scope.slots));
@@ -309,7 +316,8 @@ impl RoundDriver for SlotRounds<'_> {
         let missed_rounds =
             if scope.restores_all { self.recovery.peers.missed_nodes.lock().missed(&checked) } else { Vec::new() };
         self.entered = Some((scope, begun_at));
-        let (restores, is_incomplete) = (!restorer.cutoffs.is_empty(), self.recovery.has_dropped_records());
+        let restores = !restorer.cutoffs.is_empty();
+        let is_incomplete = self.recovery.has_dropped_records();
         Ok(Preparation { restores, is_incomplete, excluded, missed_rounds })
     }
 

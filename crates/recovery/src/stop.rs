@@ -210,8 +210,8 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
                 return self.leave_roster(master).await;
             }
             // A node that stays in a roster counts as crashed, so health shows the leases that could not be stored.
-            let (master_address, reason) =
-                (&master.links.endpoint().address, was_left.err().map(|error| error.to_string()));
+            let master_address = &master.links.endpoint().address;
+            let reason = was_left.err().map(|error| error.to_string());
             let reason = reason.as_deref().unwrap_or("the master refuses their names, or has too little memory left");
             tracing::warn!(master = %master_address, %reason, "could not store all leases for the next node; a failover can lose those locks");
             self.write_count(master, count).await
@@ -232,7 +232,8 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
         else {
             return Ok(());
         };
-        let (service, node) = (self.recovery.roster_caller(self.router), self.recovery.peers.own_name());
+        let service = self.recovery.roster_caller(self.router);
+        let node = self.recovery.peers.own_name();
         let stored = IndexStore { service, roster_slot: *roster_slot, node: &node };
         match is_kept {
             true => stored.write_final_manifest(&IndexManifest { final_leases, ..manifest.clone() }).await,
@@ -241,7 +242,8 @@ impl<F: AsyncFn(bool)> OrderlyStop<'_, F> {
     }
 
     async fn write_count(&self, master: &LockMaster, count: LeaseCount) -> Result<(), StoreError> {
-        let (service, node) = (self.recovery.roster_caller(self.router), self.recovery.peers.own_name());
+        let service = self.recovery.roster_caller(self.router);
+        let node = self.recovery.peers.own_name();
         let store = self.recovery.node.store.recovery_store();
         write_lease_count(&store, &service, master.keys.first_slot(), &node, count).await.map(drop)
     }

@@ -83,7 +83,8 @@ impl<'a> Successor<'a> {
 
     /// How many keys of `indexes` this node has loaded, if it has loaded them.
     pub fn loaded_count(&self, node: &str, indexes: &Indexes) -> Option<u64> {
-        let (loaded, versions) = (self.loaded.borrow(), versions_of(indexes));
+        let loaded = self.loaded.borrow();
+        let versions = versions_of(indexes);
         loaded.iter().find(|known| known.node == node && known.versions == versions).map(|known| known.key_count)
     }
 
@@ -97,8 +98,8 @@ impl<'a> Successor<'a> {
         self.recovery.checks.mark_leases_inherited();
         // A node restores records only on a master that follows one which it has known. So it opens the present masters before it reads.
         for (roster_slot, _) in indexes {
-            let (service, [roster, _]) =
-                (self.recovery.roster_caller(self.router), companion::roster_keys(*roster_slot));
+            let service = self.recovery.roster_caller(self.router);
+            let [roster, _] = companion::roster_keys(*roster_slot);
             store.recovery_store().wait_for_recovery(&service, &roster, Access::Grant).await?;
         }
         let claimed_at = Cell::new(Instant::now());

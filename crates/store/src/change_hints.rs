@@ -44,7 +44,8 @@ impl ChangeHints {
     pub async fn take_due(&self) -> Vec<Arc<[u8]>> {
         loop {
             let (due, next_at) = {
-                let (mut pending, now) = (self.due_at_by_name.lock(), Instant::now());
+                let mut pending = self.due_at_by_name.lock();
+                let now = Instant::now();
                 let due: Vec<_> = pending.extract_if(|_, at| *at <= now).map(|(name, _)| name).collect();
                 (due, pending.values().min().copied())
             };

@@ -36,7 +36,8 @@ pub struct Detected {
 /// Fields that cannot be parsed count as absent. `caller` must be in the database of the URL.
 pub async fn read_detected(caller: &LinkCaller) -> Result<Detected> {
     let reply = call(caller, &[b"HGETALL", DETECTED_KEY]).await?;
-    let (mut fields, mut forms) = (Vec::new(), FastMap::default());
+    let mut fields = Vec::new();
+    let mut forms = FastMap::default();
     for pair in reply.as_array()?.chunks(2) {
         if let [Reply::Text(field), Reply::Text(value)] = pair {
             fields.push((&field[..], &value[..]));

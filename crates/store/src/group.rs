@@ -249,7 +249,8 @@ mod tests {
 
     #[test]
     fn the_filter_knows_recent_keys_and_never_fills_up() {
-        let (known, key) = (KnownGroups::default(), |number: usize| LockKey::new(0, &number.to_le_bytes()));
+        let known = KnownGroups::default();
+        let key = |number: usize| LockKey::new(0, &number.to_le_bytes());
         for number in 0..FILTER_BITS {
             known.insert(&key(number));
             assert!(known.contains(&key(number)));

@@ -56,7 +56,8 @@ pub trait KeyAccess {
 impl ScanRequest<'_> {
     /// Runs one `SCAN`. Returns the next cursor and the keys found, except Lockgate's own `lockgate:` keys.
     pub(crate) async fn scan_keys(&self, caller: &LinkCaller, cursor: u64) -> Result<(u64, Vec<LockKey>)> {
-        let (cursor, count) = (cursor.to_string(), scan_count(self.args).to_string());
+        let cursor = cursor.to_string();
+        let count = scan_count(self.args).to_string();
         let mut command: Vec<&[u8]> = vec![b"SCAN", cursor.as_bytes()];
         if let Some(pattern) = &self.args.pattern {
             command.extend([&b"MATCH"[..], pattern]);
@@ -113,7 +114,8 @@ impl ScanRequest<'_> {
             .filter(|(selection, _)| selection.as_string || selection.as_collection)
             .map(|(selection, key)| (self.has_collections.then(|| send(caller, &[b"TYPE", &key.name])), selection, key))
             .collect();
-        let (mut strings, mut collections) = (Vec::new(), Vec::new());
+        let mut strings = Vec::new();
+        let mut collections = Vec::new();
         for (kind, selection, key) in typed {
             match OptionFuture::from(kind).await.transpose()?.as_deref() {
                 Some(b"+hash\r\n" | b"+zset\r\n") if selection.as_collection => collections.push(key),
@@ -163,7 +165,8 @@ async fn read_strings(
     };
     let mut locks = Vec::new();
     for (value, pttl, key) in keys.into_iter().map(read).collect::<Vec<_>>() {
-        let (value, pttl) = (value.await?, pttl.await?);
+        let value = value.await?;
+        let pttl = pttl.await?;
         let held = match (frame::decode(&value), frame::decode(&pttl)) {
             // A `PTTL` of -2 means that the key was deleted after the scan.
             (Ok(Value::Bulk(value)), Ok(Value::Integer(ms))) if ms != -2 => Ok(Some(HeldLock::new(value, ms))),

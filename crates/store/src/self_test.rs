@@ -70,7 +70,8 @@ impl<'a> SelfTest<'a> {
     }
 
     async fn run_exclusive_steps(&self, caller: &LinkCaller, key: &LockKey) -> Result<(), SelfTestFailure> {
-        let (store, now_us) = (self.store, self.store.fences().upstream_now_us());
+        let store = self.store;
+        let now_us = self.store.fences().upstream_now_us();
         let context = script_context(now_us);
         let [holder, waiter] =
             [(1, HOLDER), (2, WAITER)].map(|(call, owner)| attempt(call, owner, LockMode::EXCLUSIVE, now_us));
@@ -102,7 +103,8 @@ impl<'a> SelfTest<'a> {
     }
 
     async fn run_shared_steps(&self, caller: &LinkCaller, key: &LockKey) -> Result<(), SelfTestFailure> {
-        let (store, now_us) = (self.store, self.store.fences().upstream_now_us());
+        let store = self.store;
+        let now_us = self.store.fences().upstream_now_us();
         let context = script_context(now_us);
         for (call, owner) in [(3, HOLDER), (4, WAITER)] {
             let taken =
@@ -130,7 +132,8 @@ fn script_context(now_us: u64) -> ScriptContext {
 }
 
 fn attempt(number: u64, owner: &[u8], mode: LockMode, now_us: u64) -> AcquireAttempt {
-    let (call, owner) = (CallId(number), OwnerId::new(owner).expect("a valid owner"));
+    let call = CallId(number);
+    let owner = OwnerId::new(owner).expect("a valid owner");
     AcquireAttempt {
         call,
         value_spec: ValueSpec::Lock { owner, lease_ms: TEST_LEASE_MS, meta: Arc::default(), mode },

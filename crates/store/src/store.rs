@@ -79,9 +79,11 @@ impl Store {
             readonly_error_seen,
             keys_awaited_elsewhere: KeyMask::ALL.0.into(),
         };
-        let (configured_layout, queue_ttl_ms) = (KeyLayout::PerDatabase, queue_ttl_ms.into());
+        let configured_layout = KeyLayout::PerDatabase;
+        let queue_ttl_ms = queue_ttl_ms.into();
         let encoder = ScriptEncoder { node, fences, configured_layout, capabilities, queue_ttl_ms };
-        let (quorum_commands, guard_review) = (QuorumCommands::new(quorum.clone()), GuardReview::new(quorum.clone()));
+        let quorum_commands = QuorumCommands::new(quorum.clone());
+        let guard_review = GuardReview::new(quorum.clone());
         Store { encoder, decoder, script_runner: Arc::new(script_runner), quorum, quorum_commands, guard_review }
     }
 

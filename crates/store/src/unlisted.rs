@@ -41,7 +41,8 @@ pub async fn has_issued_fences(
 }
 
 async fn has_counter_of_any_slot(caller: &LinkCaller) -> Result<bool> {
-    let (pattern, mut cursor) = ([FENCE_COUNTER_KEY, b"*"].concat(), b"0".to_vec());
+    let pattern = [FENCE_COUNTER_KEY, b"*"].concat();
+    let mut cursor = b"0".to_vec();
     for _ in 0..COUNTER_SCAN_PAGES_MAX {
         let page = call(caller, &[b"SCAN", &cursor, b"MATCH", &pattern, b"COUNT", b"1000"]).await?;
         let [Reply::Text(next), Reply::Array(names)] = page.as_array()? else { return Err(unexpected_reply()) };

@@ -93,7 +93,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_panicking_task_restarts_with_backoff_until_it_completes() {
-        let (started, times) = (Instant::now(), Cell::new(0));
+        let started = Instant::now();
+        let times = Cell::new(0);
         restart_on_panic("a test", async || {
             times.set(times.get() + 1);
             tokio::task::yield_now().await;
@@ -106,7 +107,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_long_running_task_restarts_after_the_shortest_pause() {
-        let (started, times) = (Instant::now(), Cell::new(0));
+        let started = Instant::now();
+        let times = Cell::new(0);
         restart_on_panic("a test", async || {
             times.set(times.get() + 1);
             tokio::time::sleep(MAX_RESTART_DELAY * 2).await;

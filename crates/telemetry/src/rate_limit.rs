@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn occurrences_are_aggregated_into_one_line_per_interval() {
-        let (limiter, start) = (LogRateLimiter::new(), Instant::now());
+        let limiter = LogRateLimiter::new();
+        let start = Instant::now();
         assert_eq!(limiter.record_occurrence_at(start), Some(1));
         for _ in 0..29 {
             assert_eq!(limiter.record_occurrence_at(start + Duration::from_secs(9)), None);

@@ -41,7 +41,8 @@ async fn main() {
     let mut cancellations = HashMap::<String, oneshot::Sender<()>>::new();
     while let Some(line) = lines.recv().await {
         let fields: Value = serde_json::from_str(&line).unwrap();
-        let ((to_inbox, inbox), (cancel, cancelled)) = (unbounded_channel(), oneshot::channel());
+        let (to_inbox, inbox) = unbounded_channel();
+        let (cancel, cancelled) = oneshot::channel();
         let [op, id, to] = ["op", "id", "to"].map(|name| text(&fields[name]).to_owned());
         if matches!(op.as_str(), "hold" | "lead") {
             inboxes.insert(id.clone(), to_inbox);
@@ -70,7 +71,8 @@ impl Driver {
     }
 
     async fn serve(self, request: Request) {
-        let (id, key) = (text(&request.fields["id"]), text(&request.fields["key"]));
+        let id = text(&request.fields["id"]);
+        let key = text(&request.fields["key"]);
         match text(&request.fields["op"]) {
             "hold" => self.hold(self.locks.acquire_all(texts(&request.fields["key"])), request).await,
             "lead" => self.lead(request).await,
@@ -100,7 +102,8 @@ impl Driver {
     }
 
     fn hold(&self, call: Acquire, request: Request) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        let (driver, Request { fields, mut inbox, cancelled }) = (self.clone(), request);
+        let driver = self.clone();
+        let Request { fields, mut inbox, cancelled } = request;
         Box::pin(async move {
             let id = text(&fields["id"]);
             let block = async {
@@ -123,7 +126,8 @@ impl Driver {
     }
 
     async fn lead(&self, Request { fields, mut inbox, cancelled }: Request) {
-        let (driver, id) = (self.clone(), text(&fields["id"]).to_owned());
+        let driver = self.clone();
+        let id = text(&fields["id"]).to_owned();
         let call = with_options(self.locks.acquire(text(&fields["key"])), &fields["options"]);
         let terms = call.lead(text(&fields["value"]).to_owned(), async move |lock: &Lock| {
             emit(&id, "held", json!({ "fence": lock.fence(), "owner": lock.owner() }));
@@ -163,7 +167,8 @@ impl Driver {
                 continue;
             };
             let turn = async {
-                let (lock, start) = (lock?, now());
+                let lock = lock?;
+                let start = now();
                 sleep(Duration::from_millis(fastrand::u64(..10))).await;
                 emit("load", "worked", json!({ "key": key, "fence": lock.fence(), "start": start }));
                 lock.release().await

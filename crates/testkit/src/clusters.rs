@@ -55,7 +55,8 @@ impl Cluster {
             let mut wire = server.side_wire();
             assert_eq!(wire.run(&format!("CLUSTER SET-CONFIG-EPOCH {}", at + 1)).text(), "OK");
             if at < self.masters {
-                let (first, last) = (SLOTS * at / self.masters, SLOTS * (at + 1) / self.masters - 1);
+                let first = SLOTS * at / self.masters;
+                let last = SLOTS * (at + 1) / self.masters - 1;
                 let slots: Vec<String> = (first..=last).map(|slot| slot.to_string()).collect();
                 assert_eq!(wire.run(&format!("CLUSTER ADDSLOTS {}", slots.join(" "))).text(), "OK");
             }
@@ -222,15 +223,18 @@ impl Cluster {
 
     /// Returns a key `name:N` in the slot range that master `at` was given at startup.
     pub fn key_on(&self, at: usize, name: &str) -> String {
-        let (first, last) = (SLOTS * at / self.masters, SLOTS * (at + 1) / self.masters);
+        let first = SLOTS * at / self.masters;
+        let last = SLOTS * (at + 1) / self.masters;
         let keys = (0..).map(|number| format!("{name}:{number}"));
         keys.into_iter().find(|key| (first..last).contains(&usize::from(self.slot(key)))).unwrap()
     }
 
     /// Starts migrating the slot of `key`. The source then answers `ASK` for keys that it does not have.
     pub fn begin_migration(&self, key: &str, to: usize) -> SlotMigration<'_> {
-        let (slot, from) = (self.slot(key), self.master_of(key));
-        let (from_id, to_id) = (self.id(from), self.id(to));
+        let slot = self.slot(key);
+        let from = self.master_of(key);
+        let from_id = self.id(from);
+        let to_id = self.id(to);
         self.set_slot(to, slot, &format!("IMPORTING {from_id}"));
         self.set_slot(from, slot, &format!("MIGRATING {to_id}"));
         SlotMigration { cluster: self, migrate_key: key.to_owned(), slot, from, to, to_id }
@@ -253,7 +257,8 @@ impl Cluster {
 
     #[track_caller]
     fn move_slot_atomically(&self, key: &str, to: usize) {
-        let (slot, from) = (self.slot(key), self.master_of(key));
+        let slot = self.slot(key);
+        let from = self.master_of(key);
         let (server, request) = match self.servers[to].kind() {
             ServerKind::Valkey91 => {
                 (from, format!("CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {}", self.id(to)))
@@ -290,7 +295,8 @@ impl Cluster {
     /// Repeats `CLUSTER SETSLOT`, which a server refuses until it has learnt that the other one was promoted.
     #[track_caller]
     fn set_slot(&self, at: usize, slot: u16, state: &str) {
-        let (mut wire, line) = (self.servers[at].side_wire(), format!("CLUSTER SETSLOT {slot} {state}"));
+        let mut wire = self.servers[at].side_wire();
+        let line = format!("CLUSTER SETSLOT {slot} {state}");
         eventually(&line, || (wire.run(&line).text() == "OK").then_some(()));
     }
 }

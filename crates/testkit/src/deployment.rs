@@ -99,7 +99,8 @@ impl<U: Borrow<Upstream>> Deployment<U> {
 
     /// Waits until `node` grants locks on the current master, and returns such a fence.
     pub fn await_grants(&self, node: usize) -> i64 {
-        let (mut client, master) = (self.client(node), self.upstream.borrow().master());
+        let mut client = self.client(node);
+        let master = self.upstream.borrow().master();
         eventually("the node grants on the new master", || {
             let probe = key(&format!("probe:{}", fastrand::u64(..)));
             // With `WITHTTL`, a short `max_ttl` does not refuse the lease.
@@ -158,7 +159,8 @@ impl<U: Borrow<Upstream>> Deployment<U> {
 
     /// Sends a command that waits for a lock, and returns the connection once `owner` is queued.
     pub fn enqueue(&self, node: usize, name: &str, owner: &str, line: &str) -> Wire {
-        let (mut waiter, mut observer) = (self.nodes[node].wire(), self.client(node));
+        let mut waiter = self.nodes[node].wire();
+        let mut observer = self.client(node);
         waiter.ask_line(line);
         let position = format!("LOCK.POSITION {} {owner}", key(name));
         eventually(&format!("{owner} waits"), || matches!(observer.run(&position), Reply::Int(1..)).then_some(()));

@@ -67,7 +67,8 @@ pub(super) fn explain_connection_error(error: &Error, peer: Side) -> String {
 
 /// Completes a sentence that begins with a certificate of `owner`.
 pub(super) fn explain_certificate(fault: &CertificateError, owner: Side) -> String {
-    let (issue, ca_settings) = (owner.issue_advice(), owner.ca_settings());
+    let issue = owner.issue_advice();
+    let ca_settings = owner.ca_settings();
     let date = |time: &UnixTime| format_date(time.as_secs().cast_signed());
     match fault {
         CertificateError::ExpiredContext { not_after, .. } => format!("expired on {}; renew it", date(not_after)),

@@ -48,7 +48,8 @@ pub fn check_tls_files(config: &Config, now_s: i64) -> TlsFindings {
         }
     }
     if config.upstream.uses_tls() {
-        let (cert, key) = (upstream_tls.cert.as_deref(), upstream_tls.key.as_deref());
+        let cert = upstream_tls.cert.as_deref();
+        let key = upstream_tls.key.as_deref();
         checker.check_key_pair(TlsRole::UpstreamClient, ("upstream_tls.cert", cert), ("upstream_tls.key", key));
         checker.check_ca_file("upstream_tls.ca", upstream_tls.ca.as_deref());
         checker.findings.record_error("upstream", ClientTls::load(upstream_tls));
@@ -98,7 +99,8 @@ impl TlsChecker {
 }
 
 fn describe_invalid_period(period: &ValidityPeriod, now_s: i64) -> String {
-    let (path, name) = (period.file_path.display(), &period.subject_or_issuer);
+    let path = period.file_path.display();
+    let name = &period.subject_or_issuer;
     if now_s < period.not_before {
         format!("{path} ({name}) is not valid before {}; check this machine's clock", format_date(period.not_before))
     } else {

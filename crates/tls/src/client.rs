@@ -81,7 +81,8 @@ fn build_client_config(settings: &UpstreamTlsConfig) -> Result<ConfigWithValidit
             builder.dangerous().with_custom_certificate_verifier(Arc::new(PinningVerifier { pinned, standard }))
         }
     };
-    let (cert_setting, key_setting) = ("upstream_tls.cert", "upstream_tls.key");
+    let cert_setting = "upstream_tls.cert";
+    let key_setting = "upstream_tls.key";
     let config = match (&settings.cert, &settings.key) {
         (None, None) => builder.with_no_client_auth(),
         (Some(cert), Some(key)) => {

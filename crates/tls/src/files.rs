@@ -56,7 +56,8 @@ impl PemReader {
 
     /// Reads a file of trusted CA certificates. Their validity periods are recorded only if the whole file is valid.
     pub fn read_root_store(&mut self, setting: &'static str, path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
-        let (mut roots, mut reader) = (RootCertStore::empty(), PemReader::default());
+        let mut roots = RootCertStore::empty();
+        let mut reader = PemReader::default();
         for (number, certificate) in (1..).zip(reader.certificates(TlsRole::Authority, setting, path)?) {
             let why = || format!("its certificate number {number} is damaged; copy the file again");
             roots.add(certificate).map_err(|_| TlsError::InvalidFile(path.to_owned(), why()))?;
@@ -98,7 +99,8 @@ pub(super) fn load_certified_key(
     key: &Path,
 ) -> Result<CertifiedKey, TlsError> {
     CertifiedKey::from_der(chain, read_private_key(key)?, &crypto_provider()).map_err(|error| {
-        let (cert_file, key_file) = (cert.display(), key.display());
+        let cert_file = cert.display();
+        let key_file = key.display();
         let why = match error {
             rustls::Error::InconsistentKeys(_) => format!(
                 "the key does not match the file's first certificate, which must come before its CAs; compare \

@@ -19,7 +19,8 @@ pub(super) struct PinningVerifier {
 /// A pinned certificate identifies its server by itself, so its names are checked only if it lists some.
 fn verify_pinned(der: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<ServerCertVerified, Error> {
     let (_, certificate) = X509Certificate::from_der(der).map_err(|_| CertificateError::BadEncoding)?;
-    let (validity, now_s) = (certificate.validity(), now.as_secs().cast_signed());
+    let validity = certificate.validity();
+    let now_s = now.as_secs().cast_signed();
     if now_s < validity.not_before.timestamp() {
         return Err(CertificateError::NotValidYet.into());
     }

@@ -30,7 +30,8 @@ pub(in crate::admin) async fn handle_state(
         let message = "this node keeps no states; set terraform.state_dir or terraform.state_url";
         return Err(logged_error(StatusCode::INTERNAL_SERVER_ERROR, message));
     };
-    let (name, body) = (StateName::parse(uri.path().trim_start_matches(TERRAFORM_STATE_PREFIX))?, body?);
+    let name = StateName::parse(uri.path().trim_start_matches(TERRAFORM_STATE_PREFIX))?;
+    let body = body?;
     let lock = TerraformLock { admin: &admin, db: None, key: format!("terraform:{name}").into_bytes() };
     match method.as_str() {
         "LOCK" => check_and_acquire(&lock, store, name, &body, &params).await,

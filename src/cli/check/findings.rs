@@ -266,7 +266,8 @@ fn check_connection_limits(facts: &ServerFacts) -> Option<CheckFinding> {
         let advice = "set timeout 0: the server closes idle connections, which forces Lockgate to reconnect";
         return Some(finding(Warning, "connections", &message, advice));
     }
-    let (max_clients, connected) = (facts.max_clients?, facts.clients?);
+    let max_clients = facts.max_clients?;
+    let connected = facts.clients?;
     let message = format!("{connected} of maxclients {max_clients}");
     Some(if max_clients.saturating_sub(connected) < TYPICAL_UPSTREAM_CONNECTIONS {
         finding(Warning, "connections", &message, "raise maxclients: Lockgate needs a few dozen connections")
@@ -288,8 +289,8 @@ fn check_clock_skew(facts: &ServerFacts) -> CheckFinding {
 }
 
 fn check_latency(facts: &ServerFacts) -> Option<CheckFinding> {
-    let (median, longest) =
-        (facts.ping_round_trips.get(facts.ping_round_trips.len() / 2)?, facts.ping_round_trips.last()?);
+    let median = facts.ping_round_trips.get(facts.ping_round_trips.len() / 2)?;
+    let longest = facts.ping_round_trips.last()?;
     let [median_ms, longest_ms] = [median, longest].map(|time| time.as_secs_f64() * 1000.0);
     let message = format!("median {median_ms:.2} ms, longest of {} {longest_ms:.2} ms", facts.ping_round_trips.len());
     Some(if *median > Duration::from_millis(10) {

@@ -41,7 +41,8 @@ pub(super) fn scan_keys(
 }
 
 fn scan_strings(facts: &mut ServerFacts, connection: &DirectConnection, rules: &[RuleConfig]) -> io::Result<()> {
-    let (started_at, mut cursor) = (Instant::now(), b"0".to_vec());
+    let started_at = Instant::now();
+    let mut cursor = b"0".to_vec();
     loop {
         let page = connection.scan_string_keys(&cursor, &["COUNT", "500", "TYPE", "string"], 8 << 10)?;
         let Ok(StringPage { strings, next, .. }) = page else {
@@ -73,7 +74,9 @@ fn scan_collections(
     [command, argument]: [&[u8]; 2],
     is_lock: impl Fn(&[u8], &Value) -> bool,
 ) -> io::Result<Vec<Vec<u8>>> {
-    let (started_at, mut cursor, mut locks) = (Instant::now(), b"0".to_vec(), Vec::new());
+    let started_at = Instant::now();
+    let mut cursor = b"0".to_vec();
+    let mut locks = Vec::new();
     while let Ok((keys, next)) = connection.scan_keys(&cursor, &["COUNT", "500", "TYPE", key_type])? {
         let probes: Vec<_> = keys.iter().flat_map(|key| [vec![command, key, argument], vec![b"PTTL", key]]).collect();
         for (key, replies) in keys.iter().zip(connection.pipeline(&probes)?.as_chunks::<2>().0) {

@@ -41,7 +41,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 /// Checks the upstream and prints the findings as text or as a JSON array. Exits with 1 if there is a blocker.
 pub(super) fn run_upstream_check(sources: &ConfigSources, connect: &ConnectArgs, as_json: bool) -> CliResult {
     let config = node::config_to_check(sources, connect)?;
-    let (mut text, mut objects, mut has_blocker) = (format!("upstream: {}\n", config.upstream), Vec::new(), false);
+    let mut text = format!("upstream: {}\n", config.upstream);
+    let mut objects = Vec::new();
+    let mut has_blocker = false;
     let mut all = check_all_servers(&config, Instant::now() + CHECK_TIMEOUT);
     // The first group is about the upstream as a whole.
     if let Some((_, findings)) = all.first_mut() {
@@ -183,7 +185,8 @@ fn check_servers_in_parallel(
     deadline: Instant,
 ) -> Vec<ServerFindings> {
     let start = |server: CheckedServer| {
-        let (address, config) = (server.target.to_string(), config.clone());
+        let address = server.target.to_string();
+        let config = config.clone();
         let result = spawn_with_deadline(deadline, move || check_server(&server, &config));
         || (Some(address), result().flatten().unwrap_or_else(|reason| vec![unreachable_finding(&reason)]))
     };
@@ -194,7 +197,8 @@ fn check_servers_in_parallel(
 /// Asks all seed nodes for the slot map in parallel.
 fn fetch_slots_from_any_seed(seeds: &ClusterSeeds, tls: &UpstreamTls, deadline: Instant) -> anyhow::Result<SlotMap> {
     let started = seeds.addresses.iter().map(|address| {
-        let (seed, tls) = (ClusterSeeds { addresses: vec![address.clone()], ..seeds.clone() }, tls.clone());
+        let seed = ClusterSeeds { addresses: vec![address.clone()], ..seeds.clone() };
+        let tls = tls.clone();
         spawn_with_deadline(deadline, move || fetch_slot_map(&seed, &tls, CONNECT_TIMEOUT))
     });
     let mut errors = Vec::new();

@@ -51,7 +51,8 @@ fn read_config(node: &ServerTarget, sources: &ConfigSources) -> anyhow::Result<C
         bail!(error);
     }
     let setting = |name: &str| reply.get(name).and_then(Value::as_bytes).map(lossy_text);
-    let (mut sources, defaults) = (sources.clone(), LiveConfig::default().formatted_settings());
+    let mut sources = sources.clone();
+    let defaults = LiveConfig::default().formatted_settings();
     let is_copied = |name: &str| COPIED_SETTINGS.iter().any(|start| name.starts_with(start));
     for (name, default) in defaults.iter().filter(|(name, _)| is_copied(name)) {
         if let Some(value) = setting(name).filter(|value| value != default) {

@@ -91,7 +91,8 @@ pub(super) fn check_quorum_majority(masters: &[(String, Option<QuorumMasterState
     };
     let problems: Vec<String> =
         masters.iter().filter_map(|(address, facts)| Some(format!("; {address} {}", problem(facts)?))).collect();
-    let (total, voting) = (masters.len(), masters.len() - problems.len());
+    let total = masters.len();
+    let voting = masters.len() - problems.len();
     let (severity, advice) = if voting == total {
         (Severity::Ok, "")
     } else if voting > total / 2 {

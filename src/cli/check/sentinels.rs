@@ -73,7 +73,8 @@ pub(super) fn are_all_logins_refused(answers: &[SentinelAnswer]) -> bool {
 pub(super) fn evaluate_answers(sentinels: &Sentinels, answers: &[SentinelAnswer]) -> CheckFinding {
     let describe = |(address, answer): (_, &SentinelAnswer)| Some(format!("{address}: {}", answer.error()?));
     let errors: Vec<String> = sentinels.addresses.iter().zip(answers).filter_map(describe).collect();
-    let (count, known_count) = (answers.len(), answers.len() - errors.len());
+    let count = answers.len();
+    let known_count = answers.len() - errors.len();
     let causes = if errors.is_empty() { String::new() } else { format!(" ({})", errors.join("; ")) };
     let message = format!("{known_count} of {count} know the master '{}'{causes}", sentinels.name);
     let (severity, advice) = if known_count == 0 {

@@ -24,7 +24,8 @@ pub(super) fn run_trial(
 ) -> io::Result<()> {
     let store = new_lock_store(slot.is_some());
     let name = companion::test_lock_name(&format!("check-{:016x}", fastrand::u64(..)), slot);
-    let (capabilities, is_quorum) = (store.capabilities(), matches!(config.upstream, Upstream::Quorum(_)));
+    let capabilities = store.capabilities();
+    let is_quorum = matches!(config.upstream, Upstream::Quorum(_));
     for (capability, is_needed) in [
         // A quorum has no way around these two, so there the lock shows their lack.
         (Capability::CrossSlotScripts, !is_quorum && !facts.is_cluster && slot.is_none()),

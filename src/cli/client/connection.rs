@@ -62,7 +62,8 @@ impl ServerTarget {
     /// The outer error is that of the socket, and the inner one that of the handshake.
     fn open(&self, login: &RedisConnectionInfo, timeout: Duration) -> io::Result<RedisResult<BlockingClient>> {
         let stream = block_until(Instant::now() + timeout, self.open_stream())?;
-        let (has_asked, (sender, pushes)) = (stream.has_asked.clone(), mpsc::channel());
+        let has_asked = stream.has_asked.clone();
+        let (sender, pushes) = mpsc::channel();
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         let (config, resp) = match login.protocol().supports_resp3() {
             true => (config.set_push_sender(sender), Resp::V3),
@@ -103,7 +104,8 @@ impl BlockingClient {
     /// Like [`BlockingClient::call`], but waits until `deadline`.
     pub fn call_until(&mut self, args: &[&[u8]], deadline: Instant) -> io::Result<Value> {
         // Not a pipeline of one command, which would hide the cause if the connection fails.
-        let (mut connection, command) = (self.connection.clone(), Cmd::new().arg(args).take());
+        let mut connection = self.connection.clone();
+        let command = Cmd::new().arg(args).take();
         self.drive(connection.send_packed_command(&command), deadline)
     }
 

@@ -18,7 +18,8 @@ pub struct Monitor {
 
 impl ServerTarget {
     pub fn monitor(&self, timeout: Duration) -> io::Result<Monitor> {
-        let (deadline, login) = (Instant::now() + timeout, self.login());
+        let deadline = Instant::now() + timeout;
+        let login = self.login();
         let stream = BufReader::new(block_until(deadline, self.open_stream())?);
         let mut monitor = Monitor { stream, line: Vec::new() };
         let auth = login.password().map(|password| redis::cmd("AUTH").arg(login.username()).arg(password).take());

@@ -165,7 +165,8 @@ impl Holder {
     }
 
     async fn report_lease(&self, lock: &Lock, send: impl Fn(SupervisorEvent)) {
-        let (mut lease, mut duration) = (lock.lease(), Duration::ZERO);
+        let mut lease = lock.lease();
+        let mut duration = Duration::ZERO;
         let error = loop {
             // The leases shrink as `max_hold` comes near, and the time to stop the job must not shrink with them.
             let length = lease.length.min(self.options.ttl);

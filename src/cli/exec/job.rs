@@ -85,7 +85,8 @@ impl SupervisedJob {
     /// Sends SIGTERM and SIGCONT to all of the job's processes. Later calls signal only new orphans, which the first scan may have missed.
     /// They spare other new processes, which the job may have started in order to clean up.
     pub fn terminate(&mut self) {
-        let (is_first, own_pid) = (self.pids_sent_sigterm.is_empty(), getpid());
+        let is_first = self.pids_sent_sigterm.is_empty();
+        let own_pid = getpid();
         for process in process_tree::descendant_processes(&[]) {
             if (is_first || process.parent == own_pid) && self.pids_sent_sigterm.insert(process.pid) {
                 let _ = kill(process.pid, Signal::SIGTERM);

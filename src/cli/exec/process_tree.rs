@@ -66,7 +66,8 @@ fn parse_proc_stat(pid: i32, stat: &[u8]) -> Option<ProcessEntry> {
 }
 
 fn descendants_of_pid(mut others: Vec<ProcessEntry>, root: Pid) -> Vec<ProcessEntry> {
-    let (mut found, mut next) = (Vec::new(), vec![root]);
+    let mut found = Vec::new();
+    let mut next = vec![root];
     while let Some(parent) = next.pop() {
         let children: Vec<ProcessEntry> = others.extract_if(.., |other| other.parent == parent).collect();
         next.extend(children.iter().map(|child| child.pid));

@@ -35,7 +35,10 @@ impl Progress {
     pub fn show(ExecOptions { lock, .. }: &ExecOptions, owner: &str, nodes: &[ServerTarget]) -> Self {
         let line = Arc::new(Mutex::new(Line::Empty));
         if !lock.quiet && !lock.wait().is_zero() && io::stderr().is_terminal() {
-            let (key, owner, nodes, line) = (lock.key.clone(), owner.to_owned(), nodes.to_vec(), Arc::downgrade(&line));
+            let key = lock.key.clone();
+            let owner = owner.to_owned();
+            let nodes = nodes.to_vec();
+            let line = Arc::downgrade(&line);
             let _ = std::thread::Builder::new().spawn(move || {
                 std::thread::sleep(FIRST_DELAY);
                 for node in nodes.iter().cycle().take_while(|_| line.strong_count() > 0) {

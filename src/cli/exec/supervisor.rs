@@ -52,8 +52,11 @@ pub(super) fn run(options: ExecOptions, servers: Vec<ServerTarget>, handoff: Sup
     let wrapper = File::open(format!("/proc/self/fd/{}", handoff.signal_pipe))?;
     nix::unistd::close(handoff.signal_pipe)?;
     let holder = Arc::new(Holder::new(options, servers, handoff.lock_owner)?);
-    let ((sender, events), (job_ended, on_job_end)) = (mpsc::channel(), oneshot::channel());
-    let (own_signals, wrapper_signals, own_holder) = (sender.clone(), sender.clone(), holder.clone());
+    let (sender, events) = mpsc::channel();
+    let (job_ended, on_job_end) = oneshot::channel();
+    let own_signals = sender.clone();
+    let wrapper_signals = sender.clone();
+    let own_holder = holder.clone();
     thread::Builder::new().spawn(move || relay_own_signals(&reader, &own_signals))?;
     thread::Builder::new().spawn(move || relay_parent_signals(wrapper, &wrapper_signals))?;
     runtime::handle()?.spawn(async move { own_holder.hold(&sender, on_job_end).await });
@@ -95,7 +98,8 @@ impl JobSupervisor {
     /// Waits for the lock and for a confirmed lease that is long enough to start the job.
     fn await_lock(&mut self) -> Result<(u64, ConfirmedLease), ExitCode> {
         let ExecOptions { ttl, grace, .. } = self.holder.options;
-        let (mut fence, mut deadline) = (0, None);
+        let mut fence = 0;
+        let mut deadline = None;
         let reason = loop {
             match self.next_event(deadline) {
                 Some(SupervisorEvent::Acquired { fence: granted }) => {
@@ -191,7 +195,8 @@ impl JobSupervisor {
             self.has_job_started = true;
             job.start();
         }
-        let (mut last_action, mut next_scan_at) = (ChildProcessAction::Run, Instant::now());
+        let mut last_action = ChildProcessAction::Run;
+        let mut next_scan_at = Instant::now();
         let max_time = self.holder.options.max_time.map(|max_time| (max_time, Instant::now() + max_time));
         while job.reap_children() {
             let now = Instant::now();

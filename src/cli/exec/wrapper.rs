@@ -48,7 +48,8 @@ pub(super) fn run_exec_parent(
     servers: &dyn Fn() -> Option<Vec<ServerTarget>>,
 ) -> io::Result<ExitCode> {
     signals::stop_ignoring_sigchld()?;
-    let (reader, owner) = (SignalReader::new()?, format!("{}:exec", lockgate_client::unique_owner()));
+    let reader = SignalReader::new()?;
+    let owner = format!("{}:exec", lockgate_client::unique_owner());
     // Remembers existing children so that they are never killed. A shell that exec'd this process may have left some, such as a `tee`.
     let inherited = process_tree::child_pids();
     prctl::set_child_subreaper(true)?;

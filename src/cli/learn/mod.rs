@@ -24,7 +24,8 @@ const CTRL_C_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Watches for `duration` and prints the report, with advice on the rules of `config`.
 pub(super) fn detect_lock_keys(server: &ServerTarget, duration: Duration, config: &Config, as_json: bool) -> CliResult {
-    let (mut judge, rules) = (Judge::new(config), &config.lock_keys);
+    let mut judge = Judge::new(config);
+    let rules = &config.lock_keys;
     let mut analysis =
         observe_traffic(server, duration, &mut judge).map_err(|error| fail(server.diagnose_error(&error)))?;
     analysis.finish_call().inspect(|call| judge.observe(call));
@@ -50,7 +51,8 @@ fn observe_traffic(server: &ServerTarget, duration: Duration, judge: &mut Judge<
     let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
     signals.thread_block()?;
     let interrupts = SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-    let (deadline, mut analysis) = (Instant::now() + duration, TrafficAnalysis::new());
+    let deadline = Instant::now() + duration;
+    let mut analysis = TrafficAnalysis::new();
     let mut next_check_at = Instant::now();
     loop {
         if Instant::now() >= next_check_at {

@@ -22,7 +22,8 @@ const FENCED_LOCK_WARNING: &str = "Redisson's RFencedLock counts its tokens in a
 /// `verdicts` are those on `report.locks`.
 pub(super) fn report_json(report: &TrafficReport, verdicts: &[Verdict], rules: &[RuleConfig]) -> serde_json::Value {
     let to_json = |(group, verdict): (&LockKeyGroup, &Verdict)| {
-        let (rule, protection) = (find_rule(rules, &group.example_key), verdict.protection);
+        let rule = find_rule(rules, &group.example_key);
+        let protection = verdict.protection;
         json!({
             "match": group.pattern, "example": bytes_to_json(&group.example_key), "keys": group.names.len(),
             "type": group.key_type.name(), "taken": group.acquire_count, "refused": group.failed_attempts,
@@ -128,7 +129,8 @@ pub(super) fn warnings(report: &TrafficReport, rules: &[RuleConfig]) -> Vec<Stri
 fn try_lock_warnings(report: &TrafficReport, rules: &[RuleConfig]) -> Vec<String> {
     let warn = |group: &LockKeyGroup, is_lock: bool| {
         let rule = find_rule(rules, &group.example_key).filter(|rule| has_wait(rule))?;
-        let (pattern, tried_once) = (&group.pattern, group.tried_once);
+        let pattern = &group.pattern;
+        let tried_once = group.tried_once;
         let observation = match group.key_type {
             key_type if key_type != KeyType::String => return None,
             _ if !is_lock => format!("'{pattern}' is no lock, but probably a duplicate filter or a cache"),

@@ -38,7 +38,8 @@ impl DirectLocks<'_> {
     /// have detected.
     pub(super) fn force(&self, keys: &[String], in_url_db: &MasterConnections) -> CliResult {
         let DirectLocks { masters, rules } = self;
-        let (store, mut status) = (masters.lock_store(masters.cluster_slots.is_some()).map_err(fail)?, Ok(()));
+        let store = masters.lock_store(masters.cluster_slots.is_some()).map_err(fail)?;
+        let mut status = Ok(());
         for name in keys {
             let connection = masters.master_for_key(name.as_bytes());
             let key = LockKey::new(connection.db, name.as_bytes());
@@ -147,7 +148,8 @@ impl DirectLocks<'_> {
         let mut options = vec!["COUNT", "1000", "TYPE", "string"];
         options.extend(filter.pattern.iter().flat_map(|pattern| ["MATCH", pattern]));
         // Tracks which masters have each lock and which keys were visited, because `SCAN` may return a key twice, even with different holders.
-        let (mut masters_by_hold, mut visited) = (HashMap::<_, HashSet<usize>>::new(), HashSet::new());
+        let mut masters_by_hold = HashMap::<_, HashSet<usize>>::new();
+        let mut visited = HashSet::new();
         let mut denied = DeniedKeys::default();
         let mut possible_data_count = 0;
         let mut known_layout = None;

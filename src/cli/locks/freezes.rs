@@ -37,7 +37,8 @@ pub(super) fn print_freezes(node: &mut NodeLocks<'_>, as_json: bool) -> CliResul
     }
     let cells = |freeze: &Value| {
         let bytes = |name| map_bytes(freeze, name).unwrap_or_default();
-        let (since, left) = (map_u64(freeze, "since").map(format_utc), map_u64(freeze, "ttl").map(format_duration_ms));
+        let since = map_u64(freeze, "since").map(format_utc);
+        let left = map_u64(freeze, "ttl").map(format_duration_ms);
         vec![
             escape(bytes("match")),
             table_cell(&bytes("user")),

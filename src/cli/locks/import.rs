@@ -29,8 +29,11 @@ pub(super) fn import_locks(
     limits: &LimitsConfig,
 ) -> CliResult {
     let store = masters.lock_store(is_cluster).map_err(fail)?;
-    let (mut written, mut skipped, mut failed_count) = (0, 0, 0);
-    let (mut longest_native_lease_ms, mut is_announced) = (None, true);
+    let mut written = 0;
+    let mut skipped = 0;
+    let mut failed_count = 0;
+    let mut longest_native_lease_ms = None;
+    let mut is_announced = true;
     for (at, line) in text_file::read_lines(open_input(file)?).enumerate() {
         let line = match line.as_deref().map(|line| text::strip_bom(line).trim_ascii()) {
             Ok([] | [b'#', ..] | [b'/', b'/', ..]) => continue,

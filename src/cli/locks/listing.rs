@@ -109,7 +109,8 @@ fn table_cells(ListedLock { record, acquired_at_ms, waiters, client, .. }: &List
         (false, None) => " (shared)".to_owned(),
         (false, Some(limit)) => format!(" ({} of {limit})", record.mode().permits()),
     };
-    let (key, owner) = (table_cell(&record.key), table_cell(&record.owner) + &share);
+    let key = table_cell(&record.key);
+    let owner = table_cell(&record.owner) + &share;
     vec![key, owner, fence, level, held, expires, meta, waiters.to_string(), table_cell(&client.describe())]
 }
 

@@ -93,9 +93,11 @@ impl<'a> NodeLocks<'a> {
             .flat_map(|(name, value)| value.iter().flat_map(|value| [name.as_bytes(), value.as_bytes()]))
             .collect();
         // A scan may return a key twice.
-        let (mut next, mut visited) = (Some(FIRST_CURSOR.to_vec()), HashSet::new());
+        let mut next = Some(FIRST_CURSOR.to_vec());
+        let mut visited = HashSet::new();
         while let Some(cursor) = next {
-            let (mut locks, mut groups) = (Vec::new(), Vec::new());
+            let mut locks = Vec::new();
+            let mut groups = Vec::new();
             let sort = |info: &Value| match &*map_text(info, "mode") {
                 "shared" | "counted" => groups.push((
                     map_bytes(info, "key").unwrap_or_default(),

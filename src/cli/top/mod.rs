@@ -69,7 +69,8 @@ fn run_live_view(
     view: &mut TopView,
     interval: Duration,
 ) -> io::Result<()> {
-    let (mut client, mut refresh_at) = (Some(client), Instant::now());
+    let mut client = Some(client);
+    let mut refresh_at = Instant::now();
     let mut scan = LockScan::while_finding(REFRESH_SCAN_TIME);
     loop {
         if refresh_at <= Instant::now() {

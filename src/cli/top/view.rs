@@ -286,7 +286,8 @@ fn append_waiter_lines<'a>(
 ) {
     for edge in edges.iter().filter(|edge| edge.holder == name) {
         let [resource, waiter] = [&edge.lock_key, &edge.waiter].map(|name| escape_truncated(name, 60));
-        let (indent, waited) = ("  ".repeat(depth), format_duration_ms(edge.waited_ms));
+        let indent = "  ".repeat(depth);
+        let waited = format_duration_ms(edge.waited_ms);
         lines.push(format!("{indent}└ {resource}: {waiter} has waited {waited}"));
         // Each waiter's subtree is shown only once, even if several paths lead to it.
         if !shown.contains(&&edge.waiter[..]) {
@@ -305,7 +306,9 @@ mod tests {
     use crate::cli::snapshot::WaiterRow;
 
     fn lock(key: &str, owner: &str, waiters: u64, held_ms: u64) -> LockRow {
-        let (key, owner, held_ms) = (key.into(), owner.into(), Some(held_ms));
+        let key = key.into();
+        let owner = owner.into();
+        let held_ms = Some(held_ms);
         LockRow {
             key,
             owner,

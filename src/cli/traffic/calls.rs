@@ -67,7 +67,8 @@ impl Calls {
             self.record_watch(line, args);
             let kept = args.iter().take(if is_from_node { 0 } else { ARGS_MAX });
             let args = kept.map(|arg| arg.to_vec()).collect();
-            let (source, earlier) = (line.source.clone(), HashMap::new());
+            let source = line.source.clone();
+            let earlier = HashMap::new();
             self.open = Some(OpenCall { args, source, at_us: line.timestamp_us, earlier });
         }
         match args {

@@ -61,7 +61,8 @@ mod tests {
     fn a_monitor_line_is_parsed_with_its_escapes() {
         let line = MonitorLine::parse(br#"1700000000.12 [3 127.0.0.1:5000] "set" "k \"q\"" "\x00\xff\n" "NX""#);
         let args = [&b"SET"[..], b"k \"q\"", b"\0\xff\n", b"NX"].map(<[u8]>::to_vec).to_vec();
-        let (timestamp_us, source) = (1_700_000_000_120_000, "127.0.0.1:5000".to_owned());
+        let timestamp_us = 1_700_000_000_120_000;
+        let source = "127.0.0.1:5000".to_owned();
         assert_eq!(line, Some(MonitorLine { timestamp_us, db: 3, is_from_script: false, source, args }));
         let script = MonitorLine::parse(br#"1.000001 [0 lua] "GET" "k""#).expect("a line");
         assert!(script.is_from_script && script.timestamp_us == 1_000_001);

@@ -305,7 +305,9 @@ impl StringLocks {
         self.stats_by_key
             .iter()
             .for_each(|(name, key)| by_glob.entry(key_to_glob(name)).or_default().push((name, key)));
-        let (mut candidates, mut locks, mut others) = (Vec::new(), Vec::new(), Vec::new());
+        let mut candidates = Vec::new();
+        let mut locks = Vec::new();
+        let mut others = Vec::new();
         for (glob, keys) in by_glob {
             let has_data = keys.iter().any(|(_, key)| key.is_used_as_data);
             let taken = keys.iter().copied().filter(|(_, key)| key.usage.acquire_attempts > 0);

@@ -33,7 +33,8 @@ cases! {
 }
 
 fn a_free_lock_is_granted_with_a_fence_and_a_held_one_is_not(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     let fence = ann.acquires("orders:1", "ann");
     assert!(fence > 0 && fence < 1 << 53);
     assert_eq!(bob.call(&["LOCK.ACQUIRE", "orders:1", "bob"]), b"$-1\r\n");
@@ -231,7 +232,8 @@ fn a_ttl_of_one_millisecond_is_not_forever(fixture: &Fixture) {
 }
 
 fn a_lock_belongs_to_the_database_of_its_connection(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     bob.run("SELECT 3");
     ann.acquires("orders:1", "ann");
     bob.acquires("orders:1", "bob");
@@ -313,7 +315,8 @@ fn keys_and_owners_may_be_any_bytes(fixture: &Fixture) {
 fn large_owners_and_notes_are_kept_whole(fixture: &Fixture) {
     let mut client = fixture.client();
     // These are the largest sizes that the default limits allow.
-    let (owner, note) = ("O".repeat(1024), "N".repeat(4096));
+    let owner = "O".repeat(1024);
+    let note = "N".repeat(4096);
     assert!(client.run_args(&["LOCK.ACQUIRE", "orders:1", &owner, "META", &note]).int() > 0);
     let info = client.run("LOCK.INFO orders:1");
     assert_eq!(info.field("owner"), Reply::bulk(&owner));

@@ -170,7 +170,8 @@ fn a_bad_async_call_gets_an_error_and_no_outcome(fixture: &Fixture) {
 }
 
 fn a_bad_freeze_changes_nothing_and_a_reason_stays_text(fixture: &Fixture) {
-    let (mut admin, long) = (fixture.client(), "x".repeat(1025));
+    let mut admin = fixture.client();
+    let long = "x".repeat(1025);
     for args in [
         &["", "why"][..],
         &[&long, "why"],
@@ -191,7 +192,8 @@ fn a_bad_freeze_changes_nothing_and_a_reason_stays_text(fixture: &Fixture) {
 }
 
 fn no_client_publishes_on_lockgates_own_channels(fixture: &Fixture) {
-    let (mut client, mut subscriber) = (fixture.node(0).client(), fixture.node(0).client3());
+    let mut client = fixture.node(0).client();
+    let mut subscriber = fixture.node(0).client3();
     let mut listener = fixture.upstream.masters()[0].wire();
     listener.run("PSUBSCRIBE lockgate:x*");
     let is_refusal = |reply: Reply| reply.is_error("NOPERM channels that begin with 'lockgate:'");

@@ -19,9 +19,11 @@ cases! {
 const REQUESTS: [(&str, u32); 5] = [("", 12), ("SHARED", 0), ("SHARED", 0), ("LIMIT 3", 4), ("LIMIT 3 PERMITS 2", 8)];
 
 fn every_request_is_served_and_fits_beside_the_others(fixture: &Fixture) {
-    let (present, fences) = (Mutex::new(Vec::<u32>::new()), Mutex::new(Vec::new()));
+    let present = Mutex::new(Vec::<u32>::new());
+    let fences = Mutex::new(Vec::new());
     let work = |number: usize| {
-        let (mut client, mut rng) = (fixture.node(number % 2).client(), fastrand::Rng::with_seed(number as u64));
+        let mut client = fixture.node(number % 2).client();
+        let mut rng = fastrand::Rng::with_seed(number as u64);
         for _ in 0..60 {
             let (mode, share) = REQUESTS[rng.usize(..if fixture.supports(COUNTED_LOCKS) { 5 } else { 3 })];
             let wait_ms = rng.choice([0, 2, 600_000, 600_000]).unwrap();
@@ -62,7 +64,8 @@ fn every_request_is_served_and_fits_beside_the_others(fixture: &Fixture) {
 fn freezes_lose_no_waiter_and_no_lock(fixture: &Fixture) {
     let is_in_use = AtomicBool::new(false);
     let work = |number: usize| {
-        let (mut client, owner) = (fixture.node(number % 2).client(), format!("w{number}"));
+        let mut client = fixture.node(number % 2).client();
+        let owner = format!("w{number}");
         let keys = if number < 4 { "ACQUIRE job" } else { "ACQUIREALL 2 job other" };
         for _ in 0..30 {
             let granted = client.run(&format!("LOCK.{keys} {owner} TTL 600000 WAIT 60000"));

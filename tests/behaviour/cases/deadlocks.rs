@@ -67,7 +67,8 @@ fn lock_graph_lists_the_wait_edges_of_all_nodes(fixture: &Fixture) {
     let [x, y] = fixture.nodes();
     x.client().acquires("k1", "ann");
     fixture.direct_client().run("SET lock:1 someone PX 60000");
-    let (mut bob, mut cat) = (x.client(), y.client());
+    let mut bob = x.client();
+    let mut cat = y.client();
     bob.send_waiting_acquire("k1", "bob");
     fixture.await_waiters("k1", 1);
     cat.send_waiting_acquire("lock:1", "cat");
@@ -244,7 +245,8 @@ fn acquireall_is_a_victim_like_any_call_and_holds_nothing(fixture: &Fixture) {
 /// Causes a deadlock of other owners on each node, and waits until it is broken. The search has then also seen all earlier waits.
 fn await_search(fixture: &Fixture) {
     for (number, node) in fixture.nodes().into_iter().enumerate() {
-        let (mut client, key) = (node.client(), format!("probe:{number}"));
+        let mut client = node.client();
+        let key = format!("probe:{number}");
         hold(&mut client, &key, "probe-holder", "");
         client.ask_lines(&[
             &format!("LOCK.ACQUIRE {key} probe-waiter WAIT 60000"),

@@ -104,7 +104,8 @@ fn a_waiter_is_listed_and_woken_on_a_dedicated_link_and_on_a_shard_channel(fixtu
         ["PING", "SSUBSCRIBE"],
     ];
     for (number, kind) in kinds.into_iter().enumerate() {
-        let (key, mut holder) = (&format!("fair:{number}"), fixture.node(0).client());
+        let key = &format!("fair:{number}");
+        let mut holder = fixture.node(0).client();
         holder.run(kind[0]);
         assert!(is_granted(&mut holder, key, 0));
         let [mut first, _second] = [1, 2].map(|process| Waiter::start(fixture, 0, key, process, kind));

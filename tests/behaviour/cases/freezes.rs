@@ -33,7 +33,8 @@ fn await_refusal(client: &mut Client, key: &str) {
 
 fn nothing_new_is_granted_while_holders_go_on(fixture: &Fixture) {
     let [near, far] = fixture.nodes();
-    let (mut admin, mut ann) = (near.client(), far.client());
+    let mut admin = near.client();
+    let mut ann = far.client();
     let fence = ann.run("LOCK.ACQUIRE lock:held ann TTL 600000").int();
     freeze(&mut admin, "lock:*");
     await_refusal(&mut ann, "lock:probe");
@@ -90,7 +91,8 @@ fn waiters_keep_their_positions(fixture: &Fixture) {
 }
 
 fn a_freeze_covers_one_database_and_ends_with_its_ttl(fixture: &Fixture) {
-    let (mut admin, mut other) = (fixture.client(), fixture.client());
+    let mut admin = fixture.client();
+    let mut other = fixture.client();
     other.run("SELECT 2");
     assert_eq!(other.run("LOCK.FREEZE * incident-7 TTL 600000").text(), "OK");
     admin.acquires("job", "ann");
@@ -144,7 +146,9 @@ refused = 'nil'
 ";
 
 fn a_free_lock_is_never_called_busy_when_a_freeze_expires(fixture: &Fixture) {
-    let (mut client, mut number, mut ttl_ms) = (fixture.client(), 0_u64, 20);
+    let mut client = fixture.client();
+    let mut number = 0_u64;
+    let mut ttl_ms = 20;
     let script = format!("EVAL {LOCK_SCRIPT} 1 KEY TOKEN 60000");
     let library_calls = ["SET KEY TOKEN NX PX 60000", &script];
     let other_calls = [
@@ -158,8 +162,8 @@ fn a_free_lock_is_never_called_busy_when_a_freeze_expires(fixture: &Fixture) {
     for (rule, call) in attempts.repeat(4) {
         eventually("an attempt meets the freeze", || {
             assert_eq!(client.run(&format!("LOCK.FREEZE {rule}:* incident-7 TTL {ttl_ms}")).text(), "OK");
-            let (line, first) =
-                (call.replace("KEY ", "KEY:1 ").replace("KEY:", &format!("{rule}:{number}:")), number + 1);
+            let line = call.replace("KEY ", "KEY:1 ").replace("KEY:", &format!("{rule}:{number}:"));
+            let first = number + 1;
             // There is no pause between the attempts, so one is under way when the freeze ends.
             let mut replies = std::iter::repeat_with(|| {
                 number += 1;

@@ -25,7 +25,8 @@ fn guarded(fence: i64, line: &str) -> String {
 }
 
 fn a_guarded_command_runs_while_its_fence_holds_and_not_a_moment_longer(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     let fence = ann.acquires("orders:1", "ann");
     assert_eq!(ann.run(&guarded(fence, "SET balance 10")), Reply::Simple("OK".into()));
     assert_eq!(bob.run(&guarded(fence, "INCRBY balance 5")), Reply::Int(15));
@@ -83,7 +84,8 @@ fn writes_under_a_guard_keep_the_order_of_the_fences(fixture: &Fixture) {
 }
 
 fn a_guard_follows_its_own_hold_while_others_come_and_go(fixture: &Fixture) {
-    let (mut ann, mut other) = (fixture.node(0).client(), fixture.node(1).client());
+    let mut ann = fixture.node(0).client();
+    let mut other = fixture.node(1).client();
     let fence = hold(&mut ann, "k", "ann", "SHARED");
     let increment = format!("LOCK.GUARD k {fence} INCR count");
     std::thread::scope(|scope| {

@@ -34,7 +34,8 @@ cases! {
 }
 
 fn info_is_a_flat_array_in_resp2_and_a_map_in_resp3(fixture: &Fixture) {
-    let (mut two, mut three) = (fixture.client(), fixture.client3());
+    let mut two = fixture.client();
+    let mut three = fixture.client3();
     let fields = ["key", "held", "owner", "fence", "ttl", "priority", "acquired_at", "meta", "waiters", "node"];
     let fence = two.run("LOCK.ACQUIRE orders:1 ann TTL 60000 META note PRIORITY low").int();
     let raw = two.call(&["LOCK.INFO", "orders:1"]);
@@ -80,7 +81,8 @@ fn info_on_a_lock_of_set_nx_knows_its_owner_and_no_fence(fixture: &Fixture) {
 
 /// Returns the locks from all pages of `LOCK.LIST`.
 pub fn list_all_locks(client: &mut Client, options: &str) -> Vec<Reply> {
-    let (mut cursor, mut all) = ("0".to_owned(), Vec::new());
+    let mut cursor = "0".to_owned();
+    let mut all = Vec::new();
     loop {
         let page = client.run(&format!("LOCK.LIST {cursor} {options}"));
         let [next, locks, ..] = page.items() else { panic!("a cursor and locks: {page:?}") };
@@ -222,7 +224,9 @@ fn locks_are_listed_once_each(fixture: &Fixture) {
 
 fn observers_follow_every_change_of_the_holder(fixture: &Fixture) {
     let [near, far] = fixture.nodes();
-    let (mut actor, mut observers, mut seen) = (near.client(), [near.client(), far.client()], 0);
+    let mut actor = near.client();
+    let mut observers = [near.client(), far.client()];
+    let mut seen = 0;
     for (change, owner) in [
         ("LOCK.ACQUIRE lock:a ann TTL 600000", Some("ann")),
         ("LOCK.TRANSFER lock:a ann bob", Some("bob")),
@@ -245,7 +249,8 @@ fn observers_follow_every_change_of_the_holder(fixture: &Fixture) {
 }
 
 fn an_observer_is_no_waiter_and_ends_with_its_wait(fixture: &Fixture) {
-    let (mut ann, mut observer) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut observer = fixture.client();
     let fence = ann.run("LOCK.ACQUIRE job ann TTL 600000").int();
     assert_eq!(observer.run("LOCK.OBSERVE job 0").field("fence"), Reply::Int(fence));
     for wait in ["", " WAIT 20"] {
@@ -311,7 +316,8 @@ fn set_lease_promptly(client: &mut Client, lines: &[&str]) {
 }
 
 fn every_node_names_the_client_that_took_a_lock(fixture: &Fixture) {
-    let (mut ann, mut bob) = (named_client(fixture, 0, "ann"), named_client(fixture, 1, "bob"));
+    let mut ann = named_client(fixture, 0, "ann");
+    let mut bob = named_client(fixture, 1, "bob");
     let fence = ann.run("LOCK.ACQUIRE one job TTL 60000").int();
     ann.run("LOCK.ACQUIREALL 2 two three job TTL 60000");
     // A master of a quorum can start the lease later than the others, so only a unique value is sure to be recognized there.
@@ -321,7 +327,8 @@ fn every_node_names_the_client_that_took_a_lock(fixture: &Fixture) {
     for key in ["one", "two", "three", "lock:1", "lock:forever"] {
         assert_holder(fixture, key, &described(&ann, "ann"));
     }
-    let (info, first) = (bob.run("LOCK.INFO lock:1"), bob.run("LOCK.INFO one").field("acquired_at").int());
+    let info = bob.run("LOCK.INFO lock:1");
+    let first = bob.run("LOCK.INFO one").field("acquired_at").int();
     assert_eq!((info.field("node"), info.field("fence")), (Reply::bulk("n0"), Reply::Nil));
     assert!(info.field("acquired_at").int().abs_diff(first) < 30_000, "{info:?}");
 
@@ -343,8 +350,10 @@ fn every_node_names_the_client_that_took_a_lock(fixture: &Fixture) {
 }
 
 fn the_client_of_an_earlier_hold_with_the_same_value_is_not_shown(fixture: &Fixture) {
-    let (mut ann, mut bob) = (named_client(fixture, 0, "ann"), named_client(fixture, 1, "bob"));
-    let (mut direct, unknown) = (fixture.direct_client(), [Reply::Nil, Reply::Nil, Reply::Nil]);
+    let mut ann = named_client(fixture, 0, "ann");
+    let mut bob = named_client(fixture, 1, "bob");
+    let mut direct = fixture.direct_client();
+    let unknown = [Reply::Nil, Reply::Nil, Reply::Nil];
     ann.run("SET lock:1 1 NX PX 60000");
     set_lease_promptly(&mut bob, &["DEL lock:1", "SET lock:1 1 NX PX 60000"]);
     assert_holder(fixture, "lock:1", &described(&bob, "bob"));
@@ -363,7 +372,8 @@ fn the_client_of_an_earlier_hold_with_the_same_value_is_not_shown(fixture: &Fixt
 fn every_node_names_the_waiting_clients(fixture: &Fixture) {
     let mut holder = fixture.node(0).client();
     holder.run("LOCK.ACQUIRE lock:1 holder TTL 60000");
-    let (mut ann, mut bob) = (named_client(fixture, 1, "ann"), named_client(fixture, 0, "bob"));
+    let mut ann = named_client(fixture, 1, "ann");
+    let mut bob = named_client(fixture, 0, "bob");
     ann.ask_line("SET lock:1 token NX PX 60000");
     fixture.node(1).await_queued("lock:1", "token");
     bob.ask_line("LOCK.ACQUIRE lock:1 job WAIT 60000");
@@ -391,7 +401,8 @@ fn events(client: &mut Client, key: &str) -> Vec<String> {
 }
 
 fn the_events_of_all_nodes_are_listed_newest_first(fixture: &Fixture) {
-    let (mut ann, mut other) = (named_client(fixture, 0, "worker"), fixture.node(1).client());
+    let mut ann = named_client(fixture, 0, "worker");
+    let mut other = fixture.node(1).client();
     assert_eq!(events(&mut ann, "k"), [""; 0]);
     let fence = ann.run("LOCK.ACQUIRE k ann TTL 60000");
     assert_eq!(other.run("LOCK.ACQUIRE k refused"), Reply::Nil);
@@ -437,7 +448,8 @@ fn the_events_of_all_nodes_are_listed_newest_first(fixture: &Fixture) {
 }
 
 fn a_lease_that_ends_without_a_release_is_listed_as_expired(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.node(0).client(), fixture.node(1).client());
+    let mut ann = fixture.node(0).client();
+    let mut bob = fixture.node(1).client();
     ann.run("LOCK.ACQUIRE k ann TTL 400");
     bob.run("LOCK.ACQUIRE k bob TTL 60000 WAIT 60000");
     assert_eq!(events(&mut bob, "k"), ["acquired ann n0", "expired ann n0", "acquired bob n1"]);
@@ -453,7 +465,8 @@ fn a_library_lock_that_ends_without_a_release_is_listed_as_expired(fixture: &Fix
 
 fn the_release_of_a_library_is_listed_whichever_node_it_uses(fixture: &Fixture) {
     for (node, key) in ["lock:near", "lock:far"].into_iter().enumerate() {
-        let (mut ann, mut bob) = (fixture.node(0).client(), fixture.node(node).client());
+        let mut ann = fixture.node(0).client();
+        let mut bob = fixture.node(node).client();
         ann.run(&format!("SET {key} a NX PX 60000"));
         ann.call(&["EVAL", RELEASE_SCRIPT, "1", key, "wrong"]);
         ann.call(&["EVAL", RELEASE_SCRIPT, "1", key, "a"]);

@@ -63,7 +63,8 @@ const COMMANDS: [&str; 17] = [
 ];
 
 fn no_command_touches_what_is_no_lock(fixture: &Fixture) {
-    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
+    let mut client = fixture.client();
+    let mut direct = fixture.direct_client();
     for (key, write, content) in KEY_CONTENTS {
         for command in COMMANDS {
             direct.run("DEL k lock:k j");

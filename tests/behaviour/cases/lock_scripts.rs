@@ -40,7 +40,8 @@ fn a_known_script_queues_and_keeps_its_own_replies(fixture: &Fixture) {
 }
 
 fn without_a_wait_a_known_script_is_refused_and_other_calls_are_forwarded(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     assert_eq!(ann.run(&format!("EVALSHA {REDLOCK_5} 1 lease:a ann 60000")), Reply::Int(1));
     assert_eq!(bob.run(&format!("EVALSHA {REDLOCK_5} 1 lease:a bob 60000")), Reply::Int(0));
     send_redislock(fixture, &mut bob, "lease:a", "bob 3 60000");
@@ -55,7 +56,8 @@ fn without_a_wait_a_known_script_is_refused_and_other_calls_are_forwarded(fixtur
 }
 
 fn a_custom_script_queues_only_if_it_is_configured(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     assert_eq!(ann.run_args(&["EVAL", CUSTOM, "1", "lock:a", "60000", "ann"]), Reply::Int(7));
     assert_eq!(bob.run_args(&["EVAL", &format!("{CUSTOM} "), "1", "lock:a", "60000", "bob"]), Reply::Int(-5));
     bob.wire().ask(&["EVAL", CUSTOM, "1", &format!("lock:a{}", fixture.namespace.suffix), "60000", "bob"]);

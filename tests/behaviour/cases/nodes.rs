@@ -21,7 +21,8 @@ cases! {
 }
 
 fn ending_no_guard_changes_nothing(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("orders:1", "ann");
     assert_eq!(bob.run("LOCK.ENDGUARD"), Reply::Int(0));
     assert_eq!(bob.run("LOCK.ACQUIRE orders:1 bob"), Reply::Nil);
@@ -29,7 +30,8 @@ fn ending_no_guard_changes_nothing(fixture: &Fixture) {
 }
 
 fn the_slow_log_tells_the_longest_waits_and_holds(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client3());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client3();
     assert_eq!(ann.run("LOCK.SLOWLOG LEN"), Reply::Int(0));
     ann.acquires("orders:1", "ann");
     assert_eq!(bob.run("LOCK.ACQUIRE orders:1 bob WAIT 120"), Reply::Nil);
@@ -78,7 +80,8 @@ fn neither_a_standby_nor_a_renewal_counts_as_a_wait(fixture: &Fixture) {
 }
 
 fn the_statistics_count_what_happened(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("lock:1", "ann");
     ann.run("LOCK.ACQUIREALL 2 a b ann TTL 60000");
     assert_eq!(bob.run("LOCK.ACQUIRE lock:1 cat"), Reply::Nil);
@@ -139,7 +142,8 @@ fn the_statistics_count_what_happened(fixture: &Fixture) {
 }
 
 fn lock_config_get_omits_secrets(fixture: &Fixture) {
-    let (mut two, mut three) = (fixture.client(), fixture.client3());
+    let mut two = fixture.client();
+    let mut three = fixture.client3();
     assert_eq!(two.call(&["LOCK.CONFIG", "GET", "max_queue"]), b"*2\r\n$9\r\nmax_queue\r\n$2\r\n17\r\n");
     assert_eq!(three.call(&["LOCK.CONFIG", "GET", "MAX_QUEUE"]), b"%1\r\n$9\r\nmax_queue\r\n$2\r\n17\r\n");
     let all = three.run("LOCK.CONFIG GET *");
@@ -152,7 +156,8 @@ fn lock_config_get_omits_secrets(fixture: &Fixture) {
 }
 
 fn what_can_change_while_lockgate_runs_changes_at_once(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     let ok = Reply::Simple("OK".into());
     assert_eq!(ann.run("LOCK.CONFIG SET default_ttl 7s max_ttl 9s"), ok);
     ann.acquires("orders:1", "ann");

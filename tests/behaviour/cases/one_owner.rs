@@ -62,7 +62,8 @@ fn a_release_ends_its_calls_on_all_nodes_and_none_that_comes_later(fixture: &Fix
 }
 
 fn a_transfer_to_the_owner_answers_its_waiting_call(fixture: &Fixture) {
-    let (mut bob, mut ann) = (fixture.client(), fixture.client());
+    let mut bob = fixture.client();
+    let mut ann = fixture.client();
     hold(&mut bob, "k", "bob", "");
     ann.send_waiting_acquire("k", "ann");
     fixture.await_waiters("k", 1);
@@ -70,7 +71,8 @@ fn a_transfer_to_the_owner_answers_its_waiting_call(fixture: &Fixture) {
 }
 
 fn acquireall_takes_the_hold_that_the_owner_got_through_another_node(fixture: &Fixture) {
-    let (mut bob, mut all) = (fixture.node(0).client(), fixture.node(0).client());
+    let mut bob = fixture.node(0).client();
+    let mut all = fixture.node(0).client();
     hold(&mut bob, "k", "bob", "");
     let mut one = fixture.node(1).enqueue("k", "ann", "META mine");
     all.ask_line("LOCK.ACQUIREALL 2 j k ann WAIT 60000 TTL 600000");

@@ -21,7 +21,8 @@ fn is_granted(fixture: &Fixture, key: &str, poller: &str) -> bool {
 }
 
 fn a_free_lock_is_kept_for_the_first_poller(fixture: &Fixture) {
-    let (mut client, poll) = (fixture.client(), |poller| is_granted(fixture, "ticket:1", poller));
+    let mut client = fixture.client();
+    let poll = |poller| is_granted(fixture, "ticket:1", poller);
     assert_eq!(["ann", "bob", "cat"].map(poll), [true, false, false]);
     client.run("DEL ticket:1");
     let info = fixture.node(1).client().run("LOCK.INFO ticket:1");
@@ -32,7 +33,8 @@ fn a_free_lock_is_kept_for_the_first_poller(fixture: &Fixture) {
 }
 
 fn a_poller_whose_wait_runs_out_keeps_its_position(fixture: &Fixture) {
-    let (mut client, poll) = (fixture.client(), |poller| is_granted(fixture, "ticket:brief:1", poller));
+    let mut client = fixture.client();
+    let poll = |poller| is_granted(fixture, "ticket:brief:1", poller);
     eventually("Ann gets the free lock", || poll("ann").then_some(()));
     // The later attempts come in another order than the first.
     assert_eq!(["bob", "cat", "dan", "dan", "cat", "bob", "cat"].map(poll), [false; 7]);
@@ -61,7 +63,8 @@ fn a_call_that_yields_keeps_its_position(fixture: &Fixture) {
 }
 
 fn the_ticket_of_a_poller_that_does_not_return_expires(fixture: &Fixture) {
-    let (mut client, poll) = (fixture.client(), |poller| is_granted(fixture, "ticket:expires:1", poller));
+    let mut client = fixture.client();
+    let poll = |poller| is_granted(fixture, "ticket:expires:1", poller);
     assert_eq!(["ann", "bob"].map(poll), [true, false]);
     client.run("DEL ticket:expires:1");
     eventually("Cat is next", || poll("cat").then_some(()));

@@ -111,7 +111,9 @@ fn a_lock_can_be_watched_and_a_lock_command_aborts_its_transaction(fixture: &Fix
 }
 
 fn a_subscriber_may_lock_only_in_resp3(fixture: &Fixture) {
-    let (mut two, mut three, mut other) = (fixture.client(), fixture.client3(), fixture.client());
+    let mut two = fixture.client();
+    let mut three = fixture.client3();
+    let mut other = fixture.client();
     two.run("SUBSCRIBE news");
     let refusal = "ERR Can't execute 'lock.acquire': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
     assert_eq!(two.run("LOCK.ACQUIRE orders:1 ann"), Reply::Error(refusal.into()));

@@ -126,7 +126,8 @@ fn priority_goes_before_order_of_arrival(fixture: &Fixture) {
 }
 
 fn a_wait_ends_in_nil_when_its_time_is_over(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("orders:1", "ann");
     let started_at = Instant::now();
     assert_eq!(bob.run("LOCK.ACQUIRE orders:1 bob TTL 600000 WAIT 80"), Reply::Nil);
@@ -159,7 +160,8 @@ fn waits_of_every_length_end_in_their_own_time(fixture: &Fixture) {
 }
 
 fn a_wait_above_the_maximum_is_cut(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("orders:1", "ann");
     for wait in ["60000", "9007199254740991"] {
         assert_eq!(bob.run(&format!("LOCK.ACQUIRE orders:1 bob WAIT {wait}")), Reply::Nil);
@@ -258,11 +260,13 @@ fn waiters_of_different_locks_do_not_delay_one_another(fixture: &Fixture) {
 }
 
 fn the_same_key_in_two_databases_has_two_queues(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("orders:1", "ann");
     bob.run("SELECT 3");
     bob.acquires("orders:1", "bob");
-    let (mut cat, mut dan) = (fixture.client(), fixture.client());
+    let mut cat = fixture.client();
+    let mut dan = fixture.client();
     cat.send_waiting_acquire("orders:1", "cat");
     fixture.await_waiters("orders:1", 1);
     dan.run("SELECT 3");
@@ -297,7 +301,8 @@ fn a_full_queue_refuses_the_next_one(fixture: &Fixture) {
 }
 
 fn client_unblock_ends_a_wait(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("orders:1", "ann");
     let id = bob.run("CLIENT ID").int();
     for (line, expected) in [
@@ -318,7 +323,8 @@ fn client_unblock_ends_a_wait(fixture: &Fixture) {
 }
 
 fn client_kill_removes_a_waiter_from_the_queue(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("orders:1", "ann");
     let id = bob.run("CLIENT ID").int();
     bob.send_waiting_acquire("orders:1", "bob");
@@ -440,7 +446,8 @@ fn the_first_waiter_that_leaves_in_any_way_is_skipped(fixture: &Fixture) {
     for way in ["cancel", "release", "timeout", "disconnect"] {
         hold(&mut ann, way, "ann", "");
         let mut bob = far.enqueue(way, "bob", "PRIORITY high");
-        let (mut cat, mut dan) = (far.enqueue(way, "cat", ""), near.enqueue(way, "dan", ""));
+        let mut cat = far.enqueue(way, "cat", "");
+        let mut dan = near.enqueue(way, "dan", "");
         let (line, expected) = match way {
             "cancel" => (format!("LOCK.CANCEL {way} bob"), Reply::Int(1)),
             "release" => (format!("LOCK.RELEASE {way} bob"), Reply::Int(0)),
@@ -498,7 +505,8 @@ fn a_lock_with_waiters_is_never_free_while_it_passes_between_nodes(fixture: &Fix
 }
 
 fn a_claim_is_nobodys_hold_before_it_is_confirmed(fixture: &Fixture) {
-    let (mut client, mut direct) = (fixture.node(0).client(), fixture.direct_client());
+    let mut client = fixture.node(0).client();
+    let mut direct = fixture.direct_client();
     let suffix = &fixture.namespace.suffix;
     let claim = format!("ann{suffix}\x1f1790000000000000\x1f1\x1f1790000000000\x1felsewhere:7?\x1f");
     direct.run("SET waited stranger PX 600000");

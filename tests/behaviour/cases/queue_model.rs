@@ -137,7 +137,8 @@ impl Model {
 
 fn random_commands_have_the_results_of_the_model(fixture: &Fixture) {
     let seed = std::env::var("LOCKGATE_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let (mut model, mut rng) = (Model::default(), fastrand::Rng::with_seed(seed));
+    let mut model = Model::default();
+    let mut rng = fastrand::Rng::with_seed(seed);
     let mut clients = fixture.nodes().map(|node| node.client());
     for step in 0..250 {
         let node = rng.usize(..2);

@@ -21,7 +21,8 @@ cases! {
 }
 
 fn a_release_says_whether_it_released_another_holds_or_nobody_does(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(-1));
     ann.acquires("orders:1", "ann");
     assert_eq!(bob.run("LOCK.RELEASE orders:1 bob"), Reply::Int(0));
@@ -71,7 +72,8 @@ fn after_its_expiry_a_lock_cannot_be_released_or_extended(fixture: &Fixture) {
 }
 
 fn an_extension_sets_the_lease_for_the_holder_alone(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 5000").int();
     let value = fixture.direct_client().run("GET orders:1");
     assert_eq!(ann.run("LOCK.EXTEND orders:1 ann 60000"), Reply::Int(1));
@@ -114,7 +116,9 @@ fn a_release_hands_the_lock_on_in_the_same_step(fixture: &Fixture) {
 }
 
 fn a_release_ends_its_owners_wait_unless_its_fence_is_stale(fixture: &Fixture) {
-    let (mut ann, mut bob, mut other) = (fixture.client(), fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
+    let mut other = fixture.client();
     let past = bob.acquires("orders:1", "bob");
     bob.releases("orders:1", "bob");
     ann.acquires("orders:1", "ann");
@@ -133,7 +137,8 @@ fn a_release_ends_its_owners_wait_on_its_own_node(fixture: &Fixture) {
 }
 
 fn a_release_by_the_new_holders_predecessor_hits_nobody(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     let fence = ann.acquires("orders:1", "ann");
     bob.send_waiting_acquire("orders:1", "bob");
     fixture.await_waiters("orders:1", 1);
@@ -145,7 +150,8 @@ fn a_release_by_the_new_holders_predecessor_hits_nobody(fixture: &Fixture) {
 }
 
 fn deleting_the_key_frees_the_lock(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     for command in ["DEL", "UNLINK", "GETDEL"] {
         let first = ann.acquires("lock:1", "ann");
         bob.run(&format!("{command} lock:1"));

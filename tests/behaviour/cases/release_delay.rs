@@ -15,7 +15,8 @@ cases! {
 }
 
 fn a_lock_outlasts_its_connection_by_the_delay_whatever_its_lease(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.run("LOCK.ACQUIRE long ann TTL 10000 EPHEMERAL").int();
     ann.run("LOCK.ACQUIRE short ann TTL 600000 EPHEMERAL").int();
     let closed_at = Instant::now();
@@ -29,7 +30,8 @@ fn a_lock_outlasts_its_connection_by_the_delay_whatever_its_lease(fixture: &Fixt
 }
 
 fn an_owner_that_returns_in_time_keeps_its_lock(fixture: &Fixture) {
-    let (mut first, mut second) = (fixture.client(), fixture.client());
+    let mut first = fixture.client();
+    let mut second = fixture.client();
     for key in ["short:kept", "short:left"] {
         first.run(&format!("LOCK.ACQUIRE {key} ann TTL 600000 EPHEMERAL")).int();
     }

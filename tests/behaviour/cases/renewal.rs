@@ -159,7 +159,8 @@ fn a_resumed_hold_is_granted_once_and_keeps_its_age(fixture: &Fixture) {
 }
 
 fn maxhold_ends_a_renewed_lock_whose_client_is_silent(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.node(0).client3(), fixture.node(1).client());
+    let mut ann = fixture.node(0).client3();
+    let mut bob = fixture.node(1).client();
     for refused in ["MAXHOLD 1000", "KEEPALIVE MAXHOLD 0"] {
         assert!(matches!(ann.run(&format!("LOCK.ACQUIRE job ann {refused}")), Reply::Error(_)), "{refused}");
     }
@@ -186,7 +187,8 @@ fn a_keepalive_lock_keeps_its_lease_when_its_connection_closes(fixture: &Fixture
 }
 
 fn an_idle_connection_keeps_its_renewed_lock_from_others(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 1000 KEEPALIVE").int();
     assert_eq!(bob.run("LOCK.ACQUIRE orders:1 bob WAIT 2500"), Reply::Nil);
     ann.releases("orders:1", "ann");
@@ -216,7 +218,8 @@ fn asking_again_without_keepalive_ends_the_renewal(fixture: &Fixture) {
 }
 
 fn ephemeral_frees_the_lock_as_soon_as_the_connection_closes(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000 EPHEMERAL").int();
     ann.run("LOCK.ACQUIRE orders:2 ann TTL 60000 EPHEMERAL").int();
     bob.send_waiting_acquire("orders:1", "bob");
@@ -229,7 +232,8 @@ fn ephemeral_frees_the_lock_as_soon_as_the_connection_closes(fixture: &Fixture) 
 }
 
 fn the_end_of_an_ephemeral_connection_frees_no_lock_of_another(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000 EPHEMERAL").int();
     ann.releases("orders:1", "ann");
     bob.acquires("orders:1", "bob");
@@ -246,7 +250,8 @@ fn the_end_of_an_ephemeral_connection_frees_no_lock_of_another(fixture: &Fixture
 }
 
 fn ephemeral_holds_for_a_waiter_that_was_granted_later(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("orders:1", "ann");
     bob.ask_line("LOCK.ACQUIRE orders:1 bob TTL 60000 WAIT 60000 EPHEMERAL");
     fixture.await_waiters("orders:1", 1);
@@ -275,7 +280,8 @@ fn a_transferred_lock_is_renewed_and_released_for_its_old_holder_no_more(fixture
     drop(ann);
     assert_eq!(fixture.client().run("LOCK.INFO orders:1").field("owner"), Reply::bulk("bob"));
     // The same holds for a transfer on another connection, and no `lock.lost` is pushed.
-    let (mut ann, mut other) = (fixture.client3(), fixture.client());
+    let mut ann = fixture.client3();
+    let mut other = fixture.client();
     ann.run("LOCK.ACQUIRE orders:2 ann TTL 1000 KEEPALIVE");
     assert!(other.run("LOCK.TRANSFER orders:2 ann bob TTL 1000").int() > 0);
     fixture.await_free("orders:2");
@@ -323,7 +329,8 @@ fn who_holds_a_renewed_lock_is_told_at_once_that_it_was_forced(fixture: &Fixture
 }
 
 fn a_client_that_speaks_resp2_is_told_nothing_it_did_not_ask_for(fixture: &Fixture) {
-    let (mut two, mut three) = (fixture.client(), fixture.client3());
+    let mut two = fixture.client();
+    let mut three = fixture.client3();
     two.run("LOCK.ACQUIRE orders:2 ann TTL 1000 KEEPALIVE");
     three.run("LOCK.ACQUIRE orders:3 ann TTL 2000 KEEPALIVE");
     fixture.direct_client().run("DEL orders:2 orders:3");
@@ -335,7 +342,8 @@ fn a_client_that_speaks_resp2_is_told_nothing_it_did_not_ask_for(fixture: &Fixtu
 }
 
 fn a_voluntary_release_pushes_no_lock_lost(fixture: &Fixture) {
-    let (mut ann, mut other) = (fixture.client3(), fixture.client());
+    let mut ann = fixture.client3();
+    let mut other = fixture.client();
     ann.run("LOCK.ACQUIRE a ann TTL 1000 KEEPALIVE");
     ann.run("LOCK.ACQUIRE b ann TTL 1000 KEEPALIVE");
     ann.run("LOCK.ACQUIRE c ann TTL 1000 KEEPALIVE");
@@ -375,7 +383,8 @@ fn lock_lost_reaches_subscribers_waiters_and_transactions(fixture: &Fixture) {
 }
 
 fn a_renewed_lock_outlives_a_shorter_lease_that_another_call_sets(fixture: &Fixture) {
-    let (mut ann, mut other) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut other = fixture.client();
     let calls = [
         ("a", "LOCK.EXTEND a ann 4000"),
         ("b", "LOCK.ACQUIRE b ann TTL 4000"),
@@ -393,7 +402,8 @@ fn a_renewed_lock_outlives_a_shorter_lease_that_another_call_sets(fixture: &Fixt
 }
 
 fn lock_lost_is_pushed_between_replies_never_within_one(fixture: &Fixture) {
-    let (mut ann, big) = (fixture.client3(), "X".repeat(200_000));
+    let mut ann = fixture.client3();
+    let big = "X".repeat(200_000);
     ann.run(&format!("SET big {big}"));
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 600000 KEEPALIVE").int();
     // These are more than a socket holds, so the node is in the middle of a reply when the lock is lost.

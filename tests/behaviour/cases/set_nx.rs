@@ -86,7 +86,8 @@ fn a_library_keeps_its_lock_by_extending_it_and_releases_it_through_any_node(fix
 }
 
 fn a_lock_taken_by_set_nx_excludes_lock_acquire_and_the_other_way_round(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     assert_eq!(ann.run("SET lock:1 ann NX PX 30000"), Reply::Simple("OK".into()));
     assert_eq!(bob.run("LOCK.ACQUIRE lock:1 bob"), Reply::Nil);
     assert_eq!(bob.run("LOCK.ACQUIRE lock:1 ann"), Reply::Nil, "also where the value equals the owner");
@@ -141,7 +142,8 @@ fn a_lease_starts_at_the_grant_and_a_past_deadline_gets_nil(fixture: &Fixture) {
     bob.ask_line("SET lock:1 bob NX EX 30");
     fixture.await_waiters("lock:1", 1);
     let now_ms = i64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
-    let (mut cat, mut dan) = (fixture.client(), fixture.client());
+    let mut cat = fixture.client();
+    let mut dan = fixture.client();
     cat.ask_line(&format!("SET lock:1 cat NX PXAT {}", now_ms + 2000));
     eventually("cat's deadline is over", || {
         (std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() > (now_ms + 2000) as u128).then_some(())
@@ -162,7 +164,9 @@ fn a_lease_starts_at_the_grant_and_a_past_deadline_gets_nil(fixture: &Fixture) {
 fn set_nx_and_lock_clients_share_one_queue(fixture: &Fixture) {
     let mut ann = fixture.client();
     ann.acquires("lock:1", "ann");
-    let (mut bob, mut cat, mut dan) = (fixture.client(), fixture.client(), fixture.client());
+    let mut bob = fixture.client();
+    let mut cat = fixture.client();
+    let mut dan = fixture.client();
     bob.send_set_nx("lock:1", "bob");
     fixture.await_waiters("lock:1", 1);
     cat.send_waiting_acquire("lock:1", "cat");

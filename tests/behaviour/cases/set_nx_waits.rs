@@ -56,7 +56,8 @@ fn whatever_frees_the_key_grants_it_to_the_next_waiter(fixture: &Fixture) {
     for (number, free) in ways.into_iter().enumerate() {
         let key = &format!("lock:{number}");
         fixture.client().take_lock(key, "ann");
-        let (mut bob, mut cat) = (fixture.client(), fixture.client());
+        let mut bob = fixture.client();
+        let mut cat = fixture.client();
         bob.send_set_nx(key, "bob");
         fixture.await_waiters(key, 1);
         cat.send_set_nx(key, "cat");
@@ -69,7 +70,8 @@ fn whatever_frees_the_key_grants_it_to_the_next_waiter(fixture: &Fixture) {
 }
 
 fn a_waiter_has_the_priority_and_the_queue_limit_of_its_rule(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.acquires("high:1", "ann");
     let mut last = fixture.node(0).enqueue("high:1", "last", "PRIORITY normal");
     bob.send_set_nx("high:1", "bob");
@@ -147,7 +149,8 @@ fn a_key_that_becomes_data_refuses_its_waiters(fixture: &Fixture) {
 }
 
 fn a_waiting_call_yields_to_what_arrives_behind_it(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.ask_lines(&["SET lock:1 ann NX", "GET lock:1"]);
     assert_eq!([ann.reply(), ann.reply()], [ok(), Reply::bulk("ann")], "a call that need not wait does not yield");
     bob.ask_lines(&["SET lock:1 bob NX", "ECHO one"]);
@@ -166,7 +169,8 @@ fn a_waiting_call_yields_to_what_arrives_behind_it(fixture: &Fixture) {
 }
 
 fn without_yield_later_commands_wait_too_and_other_connections_do_not(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.take_lock("patient:1", "ann");
     bob.ask_lines(&["GET k", "SET patient:1 bob NX", "GET patient:1"]);
     assert_eq!(bob.reply(), Reply::Nil);
@@ -186,7 +190,8 @@ fn without_yield_later_commands_wait_too_and_other_connections_do_not(fixture: &
 }
 
 fn a_connection_that_holds_a_lock_does_not_wait(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.take_lock("lock:1", "ann");
     bob.take_lock("lock:2", "bob");
     assert_refused_at_once(&mut bob, "lock:1");
@@ -197,7 +202,9 @@ fn a_connection_that_holds_a_lock_does_not_wait(fixture: &Fixture) {
 }
 
 fn a_lock_that_has_become_anothers_does_not_keep_its_connection_from_waiting(fixture: &Fixture) {
-    let (mut ann, mut bob, mut direct) = (fixture.client(), fixture.client(), fixture.direct_client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
+    let mut direct = fixture.direct_client();
     ann.take_lock("lock:1", "ann");
     bob.take_lock("lock:2", "bob");
     bob.run("SELECT 3");
@@ -210,7 +217,8 @@ fn a_lock_that_has_become_anothers_does_not_keep_its_connection_from_waiting(fix
 }
 
 fn with_wait_while_holding_a_connection_waits_but_not_for_its_own_lock(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.take_lock("nested:1", "ann");
     bob.take_lock("nested:2", "bob");
     assert_refused_at_once(&mut bob, "nested:2");

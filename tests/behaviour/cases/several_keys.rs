@@ -21,7 +21,8 @@ pub fn fences(reply: &Reply) -> Vec<i64> {
 }
 
 fn all_keys_are_granted_or_none(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     let all = fences(&ann.run("LOCK.ACQUIREALL 3 a b c ann TTL 60000"));
     assert!(all.len() == 3 && all.is_sorted() && all[0] > 0);
     for (key, fence) in ["a", "b", "c"].into_iter().zip(&all) {
@@ -39,7 +40,8 @@ fn all_keys_are_granted_or_none(fixture: &Fixture) {
 }
 
 fn keys_that_the_owner_holds_keep_their_fence_and_stay_his_when_the_rest_fails(fixture: &Fixture) {
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     let held = ann.run("LOCK.ACQUIRE b ann TTL 5000 META note").int();
     bob.acquires("c", "bob");
     assert_eq!(ann.run("LOCK.ACQUIREALL 3 a b c ann TTL 60000"), Reply::Nil);
@@ -77,7 +79,9 @@ fn acquireall_does_not_inherit_ephemeral_from_an_older_hold(fixture: &Fixture) {
 }
 
 fn a_waiting_acquireall_holds_nothing(fixture: &Fixture) {
-    let (mut ann, mut bob, mut many) = (fixture.client(), fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
+    let mut many = fixture.client();
     ann.acquires("b", "ann");
     many.ask_line("LOCK.ACQUIREALL 3 a b c many WAIT 60000 TTL 60000");
     fixture.await_waiters("b", 1);
@@ -95,7 +99,8 @@ fn a_waiting_acquireall_holds_nothing(fixture: &Fixture) {
 }
 
 fn a_wait_for_many_ends_in_nil_and_leaves_nothing(fixture: &Fixture) {
-    let (mut ann, mut many) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut many = fixture.client();
     ann.acquires("b", "ann");
     assert_eq!(many.run("LOCK.ACQUIREALL 2 a b many WAIT 60"), Reply::Nil);
     many.ask_line("LOCK.ACQUIREALL 2 a b many WAIT 60000");
@@ -165,7 +170,9 @@ fn crowds_that_want_overlapping_keys_all_get_their_turn(fixture: &Fixture) {
 }
 
 fn releaseall_hands_each_lock_to_the_next_in_its_line(fixture: &Fixture) {
-    let (mut ann, mut bob, mut cat) = (fixture.client(), fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
+    let mut cat = fixture.client();
     ann.run("LOCK.ACQUIREALL 2 a b ann");
     bob.send_waiting_acquire("a", "bob");
     cat.send_waiting_acquire("b", "cat");

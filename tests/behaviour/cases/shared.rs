@@ -113,7 +113,9 @@ fn a_lease_ends_by_itself_and_makes_room(fixture: &Fixture) {
 fn a_hold_that_is_bound_to_a_connection_lasts_as_long_as_that(fixture: &Fixture) {
     let [near, far] = fixture.nodes();
     for mode in modes(fixture) {
-        let (mut ann, mut bob, mut cat) = (near.client(), near.client(), far.client());
+        let mut ann = near.client();
+        let mut bob = near.client();
+        let mut cat = far.client();
         ann.run(&format!("LOCK.ACQUIRE k ann {mode} TTL 1500 KEEPALIVE")).int();
         hold(&mut bob, "k", "bob", &format!("{mode} EPHEMERAL"));
         cat.run(&format!("LOCK.ACQUIRE k cat {mode} TTL 2000")).int();
@@ -255,7 +257,8 @@ fn a_downgrade_admits_the_readers_at_the_front_and_keeps_the_writer_out(fixture:
     let [near, far] = fixture.nodes();
     let mut client = near.client();
     let fence = hold(&mut client, "k", "ann", "");
-    let (mut bob, mut writer) = (far.enqueue("k", "bob", "SHARED"), near.enqueue("k", "writer", ""));
+    let mut bob = far.enqueue("k", "bob", "SHARED");
+    let mut writer = near.enqueue("k", "writer", "");
     assert_eq!(hold(&mut client, "k", "ann", "SHARED"), fence);
     bob.expect_grant();
     assert_eq!(holders(&mut client, "k"), ["ann", "bob"]);
@@ -273,7 +276,8 @@ fn a_waiter_with_another_limit_is_granted_when_the_holders_have_left(fixture: &F
     let [near, far] = fixture.nodes();
     let mut client = near.client();
     hold(&mut client, "k", "writer", "");
-    let (mut ann, mut bob) = (near.enqueue("k", "ann", "LIMIT 2"), far.enqueue("k", "bob", "LIMIT 3"));
+    let mut ann = near.enqueue("k", "ann", "LIMIT 2");
+    let mut bob = far.enqueue("k", "bob", "LIMIT 3");
     client.releases("k", "writer");
     ann.expect_grant();
     assert_eq!(holders(&mut client, "k"), ["ann"]);

@@ -19,7 +19,8 @@ fn a_force_and_a_transfer_of_a_renewed_lock_are_logged_with_the_caller_and_the_h
         });
         assert!(parts.iter().all(|part| line.contains(part)), "{line}");
     };
-    let (mut ann, mut admin) = (fixture.client3(), fixture.client());
+    let mut ann = fixture.client3();
+    let mut admin = fixture.client();
     let fence = format!("fence={}", ann.run("LOCK.ACQUIRE forced ann TTL 6000 KEEPALIVE").int());
     assert_eq!(admin.run("LOCK.FORCE forced"), Reply::Int(1));
     assert_logged("forced", "was taken from its holder", &["WARN", "owner=ann", &fence, "by=", "user=default"]);
@@ -33,7 +34,8 @@ fn a_force_and_a_transfer_of_a_renewed_lock_are_logged_with_the_caller_and_the_h
 fn a_provisional_hold_that_is_extended_or_transferred_takes_part_in_deadlocks(fixture: &Fixture) {
     let suffix = &fixture.namespace.suffix;
     for (owner, command) in [("ann", "LOCK.EXTEND a ann 60000"), ("cat", "LOCK.TRANSFER a cat ann")] {
-        let (mut ann, mut bob) = (fixture.client(), fixture.client());
+        let mut ann = fixture.client();
+        let mut bob = fixture.client();
         // Where `LOCK.ACQUIREALL` takes several steps, it keeps such a value for a round trip.
         ann.wire().run(&format!("LOCK.ACQUIRE a{suffix} {owner}{suffix} TTL 60000 META lockgate:bridge")).int();
         assert!(fixture.client().run(command).int() > 0);

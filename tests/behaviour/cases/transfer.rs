@@ -34,7 +34,8 @@ fn a_transfer_gives_the_lock_to_another_under_a_new_fence(fixture: &Fixture) {
 }
 
 fn a_transfer_bypasses_the_queue_and_a_release_does_not(fixture: &Fixture) {
-    let (mut ann, mut waiter) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut waiter = fixture.client();
     let first = ann.acquires("orders:1", "ann");
     waiter.send_waiting_acquire("orders:1", "eve");
     fixture.await_waiters("orders:1", 1);
@@ -62,7 +63,9 @@ fn a_lock_of_set_nx_can_be_transferred_and_data_cannot(fixture: &Fixture) {
 }
 
 fn a_forced_lock_goes_to_the_next_in_line_and_its_holder_is_told(fixture: &Fixture) {
-    let (mut ann, mut admin, mut waiter) = (fixture.client3(), fixture.client(), fixture.client());
+    let mut ann = fixture.client3();
+    let mut admin = fixture.client();
+    let mut waiter = fixture.client();
     let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 3000 KEEPALIVE").int();
     waiter.send_waiting_acquire("orders:1", "eve");
     fixture.await_waiters("orders:1", 1);

@@ -166,7 +166,8 @@ impl Contender<'_> {
     }
 
     fn attempt(&mut self, owner: &str) -> Call {
-        let (style, key) = (self.style, self.style.keys().join(" "));
+        let style = self.style;
+        let key = self.style.keys().join(" ");
         // A wait also holds up the holders on this connection, so it is short.
         let wait = if self.task.one_in(6) { " WAIT 3" } else { "" };
         let renewal = if self.task.one_in(6) { " KEEPALIVE" } else { "" };

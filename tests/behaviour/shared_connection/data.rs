@@ -51,7 +51,8 @@ fn big_value(task: &mut Task) -> Vec<Call> {
 }
 
 fn deep_pipeline(task: &mut Task) -> Vec<Call> {
-    let (key, start) = (task.key("counter"), task.rng.i64(0..1 << 40));
+    let key = task.key("counter");
+    let start = task.rng.i64(0..1 << 40);
     let increment = |step| Call::new(&format!("INCR {key}")).returns(Reply::Int(start + step));
     let mut calls = set_and_get(&key, &start.to_string());
     calls.extend((1..task.rng.i64(10..100)).map(increment));
@@ -68,7 +69,8 @@ fn several_slots(task: &mut Task) -> Vec<Call> {
 }
 
 fn transaction(task: &mut Task) -> Vec<Call> {
-    let (key, value) = (task.key("value"), task.token());
+    let key = task.key("value");
+    let value = task.token();
     let mut calls = Vec::from_iter(task.rng.bool().then(|| Call::new(&format!("WATCH {key}")).returns_status("OK")));
     calls.push(Call::new("MULTI").returns_status("OK"));
     calls.extend(set_and_get(&key, &value).into_iter().map(|call| call.returns_status("QUEUED")));
@@ -90,7 +92,8 @@ fn error(task: &mut Task) -> Vec<Call> {
 }
 
 fn blocking(task: &mut Task) -> Vec<Call> {
-    let (key, item) = (task.key("list"), task.token());
+    let key = task.key("list");
+    let item = task.token();
     vec![
         Call::new(&format!("RPUSH {key} {item}")).returns(Reply::Int(1)),
         Call::new(&format!("BLPOP {key} 0")).returns(Reply::Array(vec![Reply::bulk(&key), Reply::bulk(item)])),

@@ -141,7 +141,8 @@ fn lock_command_in_a_transaction(task: &mut Task) -> Result<(), String> {
 /// Takes and releases two locks in one pipeline, whose replies show the order of its effects.
 fn uncontended_locks(task: &mut Task) -> Result<(), String> {
     let id = task.token();
-    let (native, library) = (format!("native:own:{id}"), format!("lock:own:{id}"));
+    let native = format!("native:own:{id}");
+    let library = format!("lock:own:{id}");
     let set_nx = || Call::new(&format!("SET {library} {id} NX PX {LEASE_MS}"));
     let calls = vec![
         Call::new(&format!("LOCK.ACQUIRE {native} {id} TTL {LEASE_MS}"))

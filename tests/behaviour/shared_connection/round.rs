@@ -176,7 +176,8 @@ impl Round<'_> {
     fn freeze_locks(&self, mut task: Task) -> Result<(), String> {
         let keys = Vec::from_iter(self.locks.keys());
         while !self.progress.is_over() {
-            let (key, ttl_ms) = (task.rng.choice(&keys).unwrap(), task.rng.u64(1..30));
+            let key = task.rng.choice(&keys).unwrap();
+            let ttl_ms = task.rng.u64(1..30);
             task.call(Call::new(&format!("LOCK.FREEZE {key} {FREEZE_REASON} TTL {ttl_ms}")).returns_status("OK"))?;
             task.sleep_up_to(200);
         }

@@ -64,7 +64,8 @@ impl<'a> Losses<'a> {
             match record {
                 Record::Run(setup) => all.setup = setup.clone(),
                 Record::Fault(fault @ Fault { from_us, until_us, loses, absence, .. }) => {
-                    let (from_us, until_us) = (*from_us, *until_us);
+                    let from_us = *from_us;
+                    let until_us = *until_us;
                     all.losses.extend(loses.map(|kind| ServerLoss {
                         from_us,
                         until_us,

@@ -20,8 +20,10 @@ pub fn run_rounds(workload: &Workload, mut client: Client, mut rng: Rng) {
             Mode::Shared => "SHARED".into(),
             Mode::Counted(permits) => format!("LIMIT {} PERMITS {permits}", Mode::LIMIT),
         };
-        let (owner, is_abandoned) = (format!("m{}", workload.recorder.next_id()), rng.u8(..15) == 0);
-        let (ttl_ms, wait_ms) = (if is_abandoned { 900 } else { 2000 }, rng.choice([0, 30, 4000, 4000]).unwrap());
+        let owner = format!("m{}", workload.recorder.next_id());
+        let is_abandoned = rng.u8(..15) == 0;
+        let ttl_ms = if is_abandoned { 900 } else { 2000 };
+        let wait_ms = rng.choice([0, 30, 4000, 4000]).unwrap();
         let op = Op::Acquire { ttl_ms, wait_ms, level: 1, bond: Renewal::None };
         let acquire = client.call_unrecorded(&key, &owner, op, &options);
         std::thread::sleep(Duration::from_millis(rng.u64(20..200)));

@@ -222,10 +222,11 @@ impl Run {
             scope.spawn(|| self.observe_keys(&world, &all_keys, &stop_observers));
             for node in 0..2 {
                 let client = client(node);
-                let (world, stop_observers) = (&world, &stop_observers);
+                let world = &world;
+                let stop_observers = &stop_observers;
                 scope.spawn(move || observers::run_ticks(world, client, node, stop_observers));
-                let (client, rng) =
-                    (Client::new(&self.recorder, &node_addrs, node, deadline), self.rng(50 + node as u64));
+                let client = Client::new(&self.recorder, &node_addrs, node, deadline);
+                let rng = self.rng(50 + node as u64);
                 // `LOCK.POSITION` makes the node read the key, which would mask a lost wake-up.
                 if self.variant.profile != WorkloadProfile::Quiet {
                     scope.spawn(move || observers::poll_positions(world, client, rng, stop_observers));
@@ -245,7 +246,9 @@ impl Run {
             });
             let mut clients: Vec<_> = clients.collect();
             clients.extend((0..modes::CLIENT_COUNT).map(|number| {
-                let (world, client, rng) = (&world, client(number % 2), self.rng(200 + number as u64));
+                let world = &world;
+                let client = client(number % 2);
+                let rng = self.rng(200 + number as u64);
                 scope.spawn(move || modes::run_rounds(world, client, rng))
             }));
             let libraries = self.variant.has_libraries.then(|| {
@@ -284,7 +287,8 @@ impl Run {
     }
 
     fn observe_keys(&self, world: &Workload, keys: &[String], should_stop: &AtomicBool) {
-        let (mut side, mut reader) = (DirectClient::new(&self.servers), self.fleet.as_ref().map(KeyReader::new));
+        let mut side = DirectClient::new(&self.servers);
+        let mut reader = self.fleet.as_ref().map(KeyReader::new);
         let mget: Vec<&str> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
         let reads = || match &mut reader {
             Some(reader) => reader.values(keys),

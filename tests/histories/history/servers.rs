@@ -99,7 +99,8 @@ impl Servers {
         before_promotion: impl FnOnce(),
         on_promoted: impl FnOnce(&RedisServer),
     ) -> bool {
-        let (mut master, mut replica) = (self.master.lock().unwrap(), self.replica.lock().unwrap());
+        let mut master = self.master.lock().unwrap();
+        let mut replica = self.replica.lock().unwrap();
         let mut side = master.side_wire();
         // `WAIT` only covers its own connection's writes. This write makes it cover all earlier ones too.
         side.call(&["SET", "data:mark", "1"]);
@@ -120,7 +121,8 @@ impl Servers {
 
     /// Starts a new replica if there is none, and waits for its initial sync.
     pub fn ensure_replica(&self) {
-        let (master, mut replica) = (self.master.lock().unwrap(), self.replica.lock().unwrap());
+        let master = self.master.lock().unwrap();
+        let mut replica = self.replica.lock().unwrap();
         if replica.is_none() {
             *replica = Some(Replica::of(&master, self.kind));
         }

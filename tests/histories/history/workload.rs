@@ -248,7 +248,8 @@ impl WorkloadClient {
         let owner = format!("c{}.{}a", self.number, self.sessions);
         let (min_ms, max_ms) = if self.is_quiet() { (4000, 8000) } else { (200, 3000) };
         let wait_ms = if self.rng.u32(..5) > 0 { self.rng.u64(min_ms..max_ms) } else { 0 };
-        let (ttl_ms, level) = (self.choose_ttl_ms(), [1, 1, 1, 0, 2, 3][self.rng.usize(..6)]);
+        let ttl_ms = self.choose_ttl_ms();
+        let level = [1, 1, 1, 0, 2, 3][self.rng.usize(..6)];
         let disconnect_after = match self.workload.profile {
             // Disconnect while the free keys are being acquired.
             WorkloadProfile::Disconnecting if self.rng.bool() => Some(Duration::from_micros(self.rng.u64(100..3000))),
@@ -343,7 +344,8 @@ impl WorkloadClient {
     /// Deletes the key directly on the server, regardless of its holder.
     fn delete_directly(&mut self, key: &str) {
         let recorder = &self.workload.recorder;
-        let (id, from_us) = (recorder.next_id(), recorder.now_us());
+        let id = recorder.next_id();
+        let from_us = recorder.now_us();
         let outcome = self.direct.call(&["DEL", key]).as_ref().map_or(Outcome::Unknown, super::client::outcome);
         let until_us = recorder.now_us();
         let call = Call {
@@ -369,7 +371,8 @@ impl WorkloadClient {
         let Some(read) = self.direct.call(&["HGET", &data, "number"]) else { return };
         let read = number_in(&read);
         self.pause(4);
-        let (number, named) = ((read + 1).to_string(), fence.to_string());
+        let number = (read + 1).to_string();
+        let named = fence.to_string();
         let wrote = self.direct.call(&["EVAL", WRITE, "1", &data, &number, &named]);
         let until_us = self.workload.recorder.now_us();
         self.workload.recorder.record(Record::Write(Write {

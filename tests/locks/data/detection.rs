@@ -57,7 +57,8 @@ fn a_node_that_gets_every_message_does_not_read_the_families_again() {
 #[test]
 fn a_busy_release_script_detects_a_new_family_by_its_first_release() {
     let fixture = two_nodes(DETECT);
-    let (mut taker, mut releaser) = (fixture.client(0), fixture.client(1));
+    let mut taker = fixture.client(0);
+    let mut releaser = fixture.client(1);
     let token = token("ann");
     for batch in 0..20 {
         for number in 0..500 {
@@ -207,7 +208,8 @@ fn a_holder_is_listed_once_a_lock_script_has_refused_somebody() {
 #[test]
 fn a_token_that_is_used_again_right_after_its_first_release_through_a_peer_is_listed() {
     let fixture = two_nodes(DETECT);
-    let (mut taker, mut releaser) = (fixture.client(0), fixture.client(1));
+    let mut taker = fixture.client(0);
+    let mut releaser = fixture.client(1);
     let keys: Vec<String> = ('a'..='z').map(|letter| format!("kind{letter}")).collect();
     for key in &keys {
         assert_eq!(taker.run(&set_nx(key, "ann")), ok());

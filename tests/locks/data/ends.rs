@@ -61,9 +61,11 @@ fn every_way_to_release_is_reported_once() {
 
 #[test]
 fn a_release_is_reported_without_recovery_and_on_a_quorum() {
-    let (server, quorum) = (RedisServer::start(), Quorum::start());
+    let server = RedisServer::start();
+    let quorum = Quorum::start();
     for node in [&start_node(&server, "failover.reclaim = false\n"), &quorum.lockgate] {
-        let (mut listener, mut client) = (subscribe(node), node.wire());
+        let mut listener = subscribe(node);
+        let mut client = node.wire();
         assert_eq!(client.run(&set_nx("lock:1", "ann")), ok());
         release(&mut client, "lock:1", "ann");
         assert_eq!(next_event(&mut listener, "released", "lock:1")["owner"], token("ann"));

@@ -73,7 +73,8 @@ fn poll_until_listed(fixture: &MultiNodeFixture, key: &str, tokens: [&[u8]; 2]) 
 #[test]
 fn a_key_with_waiters_is_listed_whoever_holds_it() {
     let fixture = two_nodes(DETECT);
-    let (mut client, mut direct) = (fixture.client(0), fixture.server.wire());
+    let mut client = fixture.client(0);
+    let mut direct = fixture.server.wire();
     direct.run(&format!("SET job:1 {} EX 600", token("ann")));
     client.run("SET job:2 1 NX EX 600");
     client.run(r#"SET job:3 {"secret":1} EX 600"#);
@@ -95,7 +96,8 @@ fn waiters_with_tokens_that_java_has_serialized_show_a_lock() {
 #[test]
 fn a_key_that_is_free_between_two_holders_stays_in_the_list() {
     let fixture = two_nodes("lock_keys = [{ match = 'job:*', poll_ticket = '1m' }]");
-    let (mut holder, mut waiter) = (fixture.client(0), fixture.client(1));
+    let mut holder = fixture.client(0);
+    let mut waiter = fixture.client(1);
     assert_eq!(holder.run(&set_nx("job:1", "ann")), ok());
     assert_eq!(waiter.run(&set_nx("job:1", "bob")), Reply::Nil);
     release(&mut holder, "job:1", "ann");

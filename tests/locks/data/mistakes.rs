@@ -58,14 +58,16 @@ fn a_node_that_misses_the_message_forgets_too() {
 
 #[test]
 fn a_guessed_token_is_recorded_as_a_digest_and_found_by_its_value() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("audit.jsonl");
     let config = format!(
         "log.level = 'debug'\naudit.file = '{}'\nlock_keys = [{{ match = 'job:*', fair = true }}, {{ match = '*', fair = true }}]",
         path.display()
     );
     let mut node = start_node(&server, &config);
-    let (mut client, mut subscriber) = (node.wire(), node.wire());
+    let mut client = node.wire();
+    let mut subscriber = node.wire();
     subscriber.run("SUBSCRIBE lockgate:events");
     assert_eq!(client.run(&set_nx("reset:1", "secret1")), ok());
     release(&mut client, "reset:1", "secret1");

@@ -25,7 +25,8 @@ fn save(fixture: &MultiNodeFixture) {
 #[test]
 fn a_restart_that_loses_nothing_changes_no_key() {
     let mut fixture = two_nodes(DECLARE_ALL);
-    let (mut client, mut direct) = (fixture.client(0), fixture.server.wire());
+    let mut client = fixture.client(0);
+    let mut direct = fixture.server.wire();
     let many: Vec<String> = (0..100).map(|number| format!("paid:{number}")).collect();
     many.iter().for_each(|key| assert_eq!(client.run(&format!("SET {key} 1 NX EX 3600")), ok()));
     assert_eq!(client.run(&format!("DEL {}", many.join(" "))), Reply::Int(100));
@@ -82,7 +83,8 @@ fn a_key_that_was_changed_through_any_node_is_restored_as_it_was_left() {
         for is_queued in [false, true] {
             let key = format!("changed:{number}:{is_queued}");
             assert_eq!(fixture.client(0).run(&format!("SET {key} 1 NX EX 3600")), ok());
-            let (change, mut client) = (change.replace("{}", &key), fixture.client(node));
+            let change = change.replace("{}", &key);
+            let mut client = fixture.client(node);
             let lines = if is_queued { vec!["MULTI", &change, "EXEC"] } else { vec![&change[..]] };
             lines.iter().for_each(|line| assert!(!client.run(line).is_error(""), "{line}"));
         }

@@ -18,7 +18,9 @@ fn await_first(node: &Lockgate, name: &str) -> i64 {
 #[test]
 fn delayed_retries_and_lock_waiters_of_two_nodes_get_the_lock_in_order_without_asking_again() {
     let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, DELAYING);
-    let (mut holder, mut ann, mut cat) = (nodes.client(0), nodes.client(1), nodes.client(0));
+    let mut holder = nodes.client(0);
+    let mut ann = nodes.client(1);
+    let mut cat = nodes.client(0);
     assert_eq!(holder.run(&set_nx("holder")), ok());
     assert!(is_set_nx_refused(&mut ann, "ann"));
     std::thread::sleep(SLEEP);
@@ -43,7 +45,8 @@ fn delayed_retries_and_lock_waiters_of_two_nodes_get_the_lock_in_order_without_a
 #[test]
 fn a_delay_ends_with_the_sleep_before_it_three_percent_of_the_lease_or_the_next_command() {
     let fixture = Fixture::with_config(DELAYING);
-    let (mut client, short_lease) = (fixture.client(), format!("SET job {} NX PX 1000", token("bob")));
+    let mut client = fixture.client();
+    let short_lease = format!("SET job {} NX PX 1000", token("bob"));
     fixture.client().run(&set_nx("holder"));
     assert!(is_set_nx_refused(&mut client, "ann") && client.run(&short_lease) == Reply::Nil);
     std::thread::sleep(LONG_SLEEP);
@@ -58,7 +61,8 @@ fn a_delay_ends_with_the_sleep_before_it_three_percent_of_the_lease_or_the_next_
 #[test]
 fn a_client_that_disconnects_during_a_delay_keeps_its_position_and_gets_nothing() {
     let fixture = Fixture::with_config(DELAYING);
-    let (mut ann, mut other) = (fixture.client(), fixture.client());
+    let mut ann = fixture.client();
+    let mut other = fixture.client();
     other.run(&set_nx("holder"));
     assert!(is_set_nx_refused(&mut ann, "ann"));
     std::thread::sleep(LONG_SLEEP);
@@ -75,7 +79,8 @@ fn a_client_that_disconnects_during_a_delay_keeps_its_position_and_gets_nothing(
 #[test]
 fn a_delayed_script_runs_once_when_its_lock_has_room() {
     let fixture = Fixture::with_config(DELAYING);
-    let (mut holder, mut poller) = (fixture.client(), fixture.client());
+    let mut holder = fixture.client();
+    let mut poller = fixture.client();
     let counting = format!("redis.call('incr', 'runs') {SEMAPHORE_ACQUIRE}");
     let acquire = |wire: &mut Wire, name: &str| script(wire, &counting, &["pool", LEASE_MS, &token(name)]).int();
     acquire(&mut holder, "first");
@@ -102,7 +107,9 @@ fn a_poller_keeps_its_turn_if_a_release_comes_right_after_its_refusal() {
         [RULES, &delaying].into_iter().flat_map(|rules| [(rules, &["ann"][..]), (rules, &["ann", "bob"])])
     {
         let fixture = Fixture::with_config(rules);
-        let (mut other, mut poller, permits) = (fixture.client(), fixture.client(), holders.len().to_string());
+        let mut other = fixture.client();
+        let mut poller = fixture.client();
+        let permits = holders.len().to_string();
         let acquire =
             |wire: &mut Wire, name: &str| script(wire, ACQUIRE, &["pool", LEASE_MS, &token(name), &permits]).int();
         acquire(&mut other, "first");

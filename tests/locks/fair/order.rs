@@ -77,7 +77,8 @@ fn a_poller_that_gave_up_is_waited_for_once_and_gets_nothing() {
 fn a_poller_that_sleeps_beyond_the_budget_is_passed_and_that_is_counted() {
     let fixture = Fixture::new();
     let node = with_admin(&fixture, RULES);
-    let (mut other, mut ann) = (node.wire(), node.wire());
+    let mut other = node.wire();
+    let mut ann = node.wire();
     other.run(&set_nx("holder"));
     assert!(is_set_nx_refused(&mut ann, "ann"));
     std::thread::sleep(4 * SLEEP);
@@ -99,7 +100,8 @@ fn a_refusal_keeps_its_place_in_a_pipeline() {
         wire.ask_line(line);
     }
     let replies: Vec<_> = (0..7).map(|_| wire.reply()).collect();
-    let (one, two) = (Reply::Int(1), Reply::Int(2));
+    let one = Reply::Int(1);
+    let two = Reply::Int(2);
     assert_eq!(replies, [one.clone(), one, Reply::Nil, two, Reply::Nil, ok(), Reply::bulk(token("ann"))]);
 }
 
@@ -120,7 +122,8 @@ fn a_client_without_access_gets_its_error_and_no_position() {
 fn a_poller_is_not_starved_by_lock_waiters_of_any_node() {
     for waiter_node in [0, 1] {
         let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
-        let (mut holder, mut pollers) = (nodes.client(0), [("ann", nodes.client(1))]);
+        let mut holder = nodes.client(0);
+        let mut pollers = [("ann", nodes.client(1))];
         holder.acquires("job", "holder");
         start_polling(&mut pollers, is_set_nx_refused);
         let mut bob = nodes.enqueue(waiter_node, "job", "bob", "");

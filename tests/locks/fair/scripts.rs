@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn a_script_is_a_lock_once_its_token_was_stored_and_removed() {
     let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
-    let (mut holder, node) = (nodes.client(0), &nodes.nodes[1]);
+    let mut holder = nodes.client(0);
+    let node = &nodes.nodes[1];
     let acquire = |wire: &mut Wire, name: &str| script(wire, HASH_ACQUIRE, &["job", LEASE_MS, &token(name)]);
     assert_eq!(acquire(&mut holder, "first"), Reply::Nil);
     assert!(listed_keys(node).is_empty() && node.wire().run("LOCK.INFO job").is_error("WRONGTYPE"));
@@ -66,7 +67,8 @@ fn a_script_whose_turn_has_not_come_does_not_run_and_is_refused_in_its_protocol(
     const ACQUIRE: &str = "redis.call('incr', 'runs') return redis.call('set', KEYS[1], ARGV[1], 'nx', 'px', ARGV[2])";
     const RELEASE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then redis.call('del', KEYS[1]) end";
     let fixture = Fixture::with_config(RULES);
-    let (mut holder, mut newcomer) = (fixture.client(), fixture.client());
+    let mut holder = fixture.client();
+    let mut newcomer = fixture.client();
     let acquire = |wire: &mut Wire, name: &str| wire.call(&["EVAL", ACQUIRE, "1", "job", &token(name), LEASE_MS]);
     acquire(&mut holder, "holder");
     // These clients arrive before the script is known to take a lock.
@@ -82,7 +84,8 @@ fn a_script_whose_turn_has_not_come_does_not_run_and_is_refused_in_its_protocol(
 #[test]
 fn a_missing_script_is_no_refusal() {
     let fixture = Fixture::with_config(RULES);
-    let (mut holder, mut trier) = (fixture.client(), fixture.client());
+    let mut holder = fixture.client();
+    let mut trier = fixture.client();
     let sha = Reply::parse(&holder.call(&["SCRIPT", "LOAD", HASH_ACQUIRE])).text();
     script(&mut holder, HASH_ACQUIRE, &["job", LEASE_MS, &token("first")]);
     script(&mut holder, HASH_RELEASE, &["job", &token("first")]);
@@ -141,7 +144,8 @@ fn a_client_of_redisson_that_has_not_subscribed_keeps_no_lock_free_and_is_unlist
     let is_granted =
         |wire: &mut Wire, process| script(wire, HASH_ACQUIRE, &["job", LEASE_MS, &thread(process)]) == Reply::Nil;
     let fixture = Fixture::with_config(RULES);
-    let (mut holder, mut trier) = (fixture.client(), fixture.client());
+    let mut holder = fixture.client();
+    let mut trier = fixture.client();
     assert!(is_granted(&mut holder, 0));
     let mut pollers = [("", fixture.client())];
     start_polling(&mut pollers, |wire, _| !is_granted(wire, 1));

@@ -11,7 +11,8 @@ fn send_lines(client: &mut Wire, lines: &[String]) {
 #[test]
 fn blocking_acquires_of_free_locks_share_a_script() {
     let fixture = Fixture::new();
-    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
+    let mut client = fixture.client();
+    let mut direct = fixture.direct_client();
     await_batching(&mut client, &mut direct);
     for options in ["WAIT 60000", "WAIT 60000 ASYNC"] {
         let before = scripts_run(&mut direct);
@@ -24,7 +25,9 @@ fn blocking_acquires_of_free_locks_share_a_script() {
 #[test]
 fn nothing_behind_a_refused_call_runs_until_it_ends() {
     let fixture = Fixture::new();
-    let (mut client, mut holder, mut direct) = (fixture.client(), fixture.client(), fixture.direct_client());
+    let mut client = fixture.client();
+    let mut holder = fixture.client();
+    let mut direct = fixture.direct_client();
     await_batching(&mut client, &mut direct);
     holder.acquires("k2", "bob");
     holder.acquires("k4", "bob");
@@ -49,7 +52,9 @@ fn nothing_behind_a_refused_call_runs_until_it_ends() {
 #[test]
 fn a_call_that_began_in_a_batch_times_out_and_can_be_unblocked() {
     let fixture = Fixture::new();
-    let (mut client, mut other, mut direct) = (fixture.client(), fixture.client(), fixture.direct_client());
+    let mut client = fixture.client();
+    let mut other = fixture.client();
+    let mut direct = fixture.direct_client();
     await_batching(&mut client, &mut direct);
     let id = client.run("CLIENT ID").int();
     other.acquires("a", "bob");
@@ -67,7 +72,8 @@ fn a_call_that_began_in_a_batch_times_out_and_can_be_unblocked() {
 #[test]
 fn a_call_refused_in_a_batch_is_handed_the_lock_by_another_node() {
     let nodes = MultiNodeFixture::start(2);
-    let (mut client, mut holder) = (nodes.client(0), nodes.client(1));
+    let mut client = nodes.client(0);
+    let mut holder = nodes.client(1);
     await_batching(&mut client, &mut nodes.server.side_wire());
     holder.acquires("held", "bob");
     // A line end must not be taken for that of the call's line in the batch.
@@ -85,7 +91,8 @@ fn a_call_refused_in_a_batch_is_handed_the_lock_by_another_node() {
 #[test]
 fn the_grants_of_blocking_calls_whose_client_has_left_are_undone() {
     let fixture = Fixture::new();
-    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
+    let mut client = fixture.client();
+    let mut direct = fixture.direct_client();
     await_batching(&mut client, &mut direct);
     direct.run("CLIENT PAUSE 600000 WRITE");
     send_lines(&mut client, &numbered("LOCK.ACQUIRE k# ann TTL 600000 WAIT 60000", 3));
@@ -123,7 +130,8 @@ fn calls_of_many_connections_share_a_script_while_the_upstream_is_busy() {
 fn in_a_cluster_calls_for_other_slots_go_at_once_and_are_undone_if_an_earlier_one_waits() {
     let cluster = Cluster::with(ServerKind::Redis70, 2, false, &["--cluster-node-timeout", "600000"]);
     let node = cluster.lockgate();
-    let (mut client, mut holder) = (node.wire(), node.wire());
+    let mut client = node.wire();
+    let mut holder = node.wire();
     await_digests(&mut client, &cluster);
     let [mut paused, mut running] = [0, 1].map(|master| cluster.servers[master].side_wire());
     for is_held in [false, true] {

@@ -31,7 +31,8 @@ struct Case<'a> {
 fn for_each_case(check: impl Fn(Case<'_>)) {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     let node: Lockgate = cluster.lockgate_with("[[lock_keys]]\nmatch = \"lock:*\"\n");
-    let (lock, data) = (&cluster.key_on(0, "lock:account"), &cluster.key_on(1, "balance"));
+    let lock = &cluster.key_on(0, "lock:account");
+    let data = &cluster.key_on(1, "balance");
     for state in CONNECTION_STATES {
         for calls in KINDS_OF_LOCK {
             let [acquire, release] =
@@ -44,7 +45,8 @@ fn for_each_case(check: impl Fn(Case<'_>)) {
                 client.send(&[&acquire[..], &release].concat());
                 assert_eq!(replies(&mut client, 2)[1], Reply::Int(1));
             }
-            let (lock_master, data_master) = (&cluster.servers[0], &cluster.servers[1]);
+            let lock_master = &cluster.servers[0];
+            let data_master = &cluster.servers[1];
             let name = format!("{state}, {calls:?}");
             check(Case { client, other: node.wire(), acquire, release, lock, lock_master, data, data_master, name });
         }

@@ -43,7 +43,9 @@ fn await_plain_commands(server: &RedisServer, client: &mut Wire, key: &str, scri
 #[test]
 fn plain_sets_are_listed_and_have_the_replies_of_redis() {
     let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
-    let (mut client, mut other, mut direct) = (nodes.client(0), nodes.client(1), nodes.server.side_wire());
+    let mut client = nodes.client(0);
+    let mut other = nodes.client(1);
+    let mut direct = nodes.server.side_wire();
     other.acquires("lock:native", "bob");
     await_plain_commands(&nodes.server, &mut client, "lock:a", RELEASE);
     direct.run("HSET lock:3 field data");

@@ -10,7 +10,8 @@ fn pipeline(client: &mut Wire, lines: &[&str]) -> Vec<Reply> {
 fn the_refusal_of_a_poller_keeps_its_position() {
     let server = RedisServer::start();
     let node = Lockgate::serve(&["--upstream", &server.url(), "--fair", "*"], None);
-    let (mut client, mut control) = (node.wire(), server.wire());
+    let mut client = node.wire();
+    let mut control = server.wire();
     client.run("SET cache:a data");
     client.run("SET lock:x token-of-the-holder NX PX 60000");
     let polls = ["SET lock:x token-of-poller-a NX PX 60000", "SET lock:x token-of-poller-b NX PX 60000"];

@@ -127,7 +127,8 @@ fn lock_calls_in_different_slots_go_by_digest_without_waiting_for_each_other() {
     let lockgate = cluster.lockgate();
     let mut client = lockgate.wire();
     await_digests(&mut client, &cluster);
-    let (paused, keys) = (cluster.master_of("lock:a"), numbered("lock:#", 70));
+    let paused = cluster.master_of("lock:a");
+    let keys = numbered("lock:#", 70);
     let other = keys.iter().find(|key| cluster.master_of(key) != paused).unwrap();
     let [mut paused, mut running] = [paused, 1 - paused].map(|master| cluster.servers[master].side_wire());
     paused.run("CLIENT PAUSE 600000 WRITE");
@@ -158,7 +159,8 @@ fn lock_calls_in_one_slot_keep_their_order_when_only_the_first_script_is_missing
 #[test]
 fn a_command_that_arrives_while_a_script_is_in_flight_runs_behind_it() {
     let fixture = Fixture::new();
-    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
+    let mut client = fixture.client();
+    let mut direct = fixture.direct_client();
     assert_in_order(&mut client, || ());
     await_batching(&mut client, &mut direct);
     direct.run("SCRIPT FLUSH");
@@ -175,7 +177,8 @@ fn a_command_that_arrives_while_a_script_is_in_flight_runs_behind_it() {
 #[test]
 fn the_first_master_of_a_quorum_needs_no_second_request_for_a_missing_script() {
     let quorum = Quorum::with(ServerKind::Redis70, "", "workers = 1\n");
-    let (mut client, mut first) = (quorum.lockgate.wire(), quorum.masters[0].side_wire());
+    let mut client = quorum.lockgate.wire();
+    let mut first = quorum.masters[0].side_wire();
     let release = Reply::parse(&client.call(&["SCRIPT", "LOAD", "return redis.call('DEL', KEYS[1])"])).text();
     first.run("CONFIG SET slowlog-log-slower-than 0");
     first.run("CONFIG SET slowlog-max-len 100000");
@@ -201,7 +204,8 @@ fn the_first_master_of_a_quorum_needs_no_second_request_for_a_missing_script() {
 #[test]
 fn lock_commands_go_by_digest_to_a_nearby_upstream_whatever_follows_them() {
     let fixture = Fixture::new();
-    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
+    let mut client = fixture.client();
+    let mut direct = fixture.direct_client();
     let mut lock_and_release = || {
         pipelined(&mut client, &numbered("LOCK.ACQUIRE lock:# ann", 16));
         pipelined(&mut client, &["LOCK.ACQUIRE a ann", "LOCK.RELEASE a ann"].map(str::to_owned));

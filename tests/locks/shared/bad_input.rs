@@ -14,7 +14,8 @@ fn a_user_needs_the_documented_sorted_set_commands() {
         assert!(!wire.run(&format!("AUTH {user} pw")).is_error(""));
         wire
     };
-    let (mut ann, mut bob) = (client("ann", "+zadd +zrem +zcard +zrange"), client("bob", ""));
+    let mut ann = client("ann", "+zadd +zrem +zcard +zrange");
+    let mut bob = client("bob", "");
     for held_by in [&[][..], &["ann"]] {
         assert!(bob.run("LOCK.ACQUIRE k bob LIMIT 2").is_error(""));
         assert_eq!(holders(&mut ann, "k"), held_by);
@@ -43,7 +44,8 @@ fn a_lock_has_a_maximum_of_holders() {
 #[test]
 fn damage_admits_nobody_beyond_the_limit_and_heals() {
     let fixture = Fixture::new();
-    let (mut wire, mut direct) = (fixture.client(), fixture.direct_client());
+    let mut wire = fixture.client();
+    let mut direct = fixture.direct_client();
     let damages = ["DEL *", "SET * text", "ZPOPMIN *", "ZPOPMAX *", "ZPOPMIN * 4", "ZADD * 0 oops", "ZADD * 7 t0"];
     for (number, damage) in damages.iter().enumerate() {
         let key = format!("k{number}");

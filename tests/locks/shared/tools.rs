@@ -30,7 +30,9 @@ fn exec_runs_beside_others_while_there_is_room() {
 
 #[test]
 fn an_export_has_each_hold_and_an_import_restores_them() {
-    let (source, target, folder) = (Fixture::new(), Fixture::new(), tempfile::tempdir().unwrap());
+    let source = Fixture::new();
+    let target = Fixture::new();
+    let folder = tempfile::tempdir().unwrap();
     let mut wire = source.client();
     for (key, mode) in [("data", "SHARED META note"), ("jobs", "LIMIT 4 PERMITS 2")] {
         ["ann", "bob"].iter().for_each(|owner| assert!(hold(&mut wire, key, owner, mode) > 0));
@@ -61,7 +63,8 @@ fn an_export_has_each_hold_and_an_import_restores_them() {
 fn the_api_the_audit_file_and_the_history_know_each_hold() {
     let folder = tempfile::tempdir().unwrap();
     let audit_file = folder.path().join("audit.jsonl");
-    let (server, config) = (RedisServer::start(), format!("audit.file = {audit_file:?}"));
+    let server = RedisServer::start();
+    let config = format!("audit.file = {audit_file:?}");
     let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(&config));
     let fixture = Fixture { lockgate, server };
     let mut wire = fixture.client();

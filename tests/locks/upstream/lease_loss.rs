@@ -72,7 +72,8 @@ fn a_holder_is_told_ahead_of_the_replies_that_it_waits_for() {
 #[test]
 fn a_holder_is_told_before_the_lease_ends_and_the_lock_is_not_renewed_again() {
     let fixture = Fixture::new();
-    let (mut ann, mut upstream) = (fixture.client3(), fixture.direct_client());
+    let mut ann = fixture.client3();
+    let mut upstream = fixture.direct_client();
     ann.run("LOCK.ACQUIRE k ann TTL 10000 KEEPALIVE").int();
     upstream.run("CONFIG SET min-replicas-to-write 1");
     let lease_end = upstream.run("PEXPIRETIME k");

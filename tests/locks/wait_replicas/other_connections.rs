@@ -33,7 +33,8 @@ on_each_server!(a_backup_does_not_raise_the_majority: redis_62, redis_70, redis_
 fn a_backup_does_not_raise_the_majority(kind: ServerKind) {
     let mut fixture = ReplicatedFixture::of(kind, MAJORITY);
     // The delay keeps the backup waiting. It sends what `redis-cli --rdb` sends.
-    let (mut direct, mut backup) = (fixture.master.side_wire(), fixture.master.wire());
+    let mut direct = fixture.master.side_wire();
+    let mut backup = fixture.master.wire();
     direct.run("CONFIG SET repl-diskless-sync yes");
     direct.run("CONFIG SET repl-diskless-sync-delay 600");
     backup.run("REPLCONF capa eof");
@@ -51,7 +52,8 @@ fn a_backup_does_not_raise_the_majority(kind: ServerKind) {
 on_each_server!(a_change_feed_does_not_stand_in_for_a_replica: redis_62, redis_70, redis_86, valkey_91);
 fn a_change_feed_does_not_stand_in_for_a_replica(kind: ServerKind) {
     let fixture = ReplicatedFixture::of(kind, "2");
-    let (mut direct, mut feed) = (fixture.master.side_wire(), fixture.master.wire());
+    let mut direct = fixture.master.side_wire();
+    let mut feed = fixture.master.wire();
     feed.ask_line("PSYNC ? -1");
     eventually("the feed is online", || {
         (direct.run("INFO replication").text().matches("state=online").count() == 3).then_some(())
@@ -96,7 +98,8 @@ fn an_atomic_slot_migration_raises_neither_the_majority_nor_an_alarm_on_redis_88
     let node = cluster.lockgate_with(&format!("wait_replicas = {MAJORITY}\nhealth.check_interval = '100ms'"));
     let [moved, staying, other] =
         [(0, "moved"), (0, "staying"), (2, "other")].map(|(at, name)| cluster.key_on(at, name));
-    let (mut client, mut source) = (node.wire3(), cluster.servers[0].side_wire());
+    let mut client = node.wire3();
+    let mut source = cluster.servers[0].side_wire();
     let mut assert_healthy = || {
         for key in [&staying, &other] {
             client.run(&format!("LOCK.ACQUIRE {key} ann TTL 60000 WAIT 10000")).int();

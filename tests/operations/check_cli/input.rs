@@ -96,7 +96,8 @@ fn a_rejected_password_that_was_decoded_says_so_everywhere() {
 
 #[test]
 fn credentials_in_a_webhook_url_become_basic_authentication() {
-    let (server, listener) = (RedisServer::start(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let server = RedisServer::start();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let config = format!("events.webhook = 'http://hook:Zk9/x%2BQ=@{}/in'", listener.local_addr().unwrap());
     let lockgate = Lockgate::for_server_with(&server, &config);
     lockgate.wire().run("LOCK.ACQUIRE a ann TTL 600000");
@@ -111,7 +112,8 @@ fn credentials_in_a_webhook_url_become_basic_authentication() {
 
 #[test]
 fn files_saved_on_windows_work_like_clean_ones() {
-    let (server, certificates) = (server_with_password("pä ss"), Certificates::make(&["app"]));
+    let server = server_with_password("pä ss");
+    let certificates = Certificates::make(&["app"]);
     let folder = certificates.folder().display();
     let client = certificates.client_config(Some("app"));
     let settings = format!(
@@ -158,7 +160,8 @@ fn files_saved_on_windows_work_like_clean_ones() {
 
 #[test]
 fn imports_and_audit_logs_saved_on_windows_are_read() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("audit.jsonl");
     let config = format!("audit.file = '{}'", log.display());
     let mut lockgate = Lockgate::for_server_with(&server, &config);
@@ -174,7 +177,8 @@ fn imports_and_audit_logs_saved_on_windows_are_read() {
     lockgate.terminate();
     assert!(lockgate.exit().success());
     let verify = || run(&["audit", "verify", log.to_str().unwrap()]);
-    let (clean, text) = (verify(), fs::read_to_string(&log).unwrap());
+    let clean = verify();
+    let text = fs::read_to_string(&log).unwrap();
     assert_says(&clean.1, &["lines verified"]);
     for (copy, forged) in saved_on_windows(&text).into_iter().zip(saved_on_windows(&text.replacen("ann", "eve", 1))) {
         fs::write(&log, copy).unwrap();
@@ -285,8 +289,10 @@ fn assert_escaped(text: &str) {
 
 #[test]
 fn no_subcommand_echoes_control_characters() {
-    let (fixture, folder) = (Fixture::new(), tempfile::tempdir().unwrap());
-    let (url, node) = (fixture.server.url(), format!("redis://{}", fixture.lockgate.addr()));
+    let fixture = Fixture::new();
+    let folder = tempfile::tempdir().unwrap();
+    let url = fixture.server.url();
+    let node = format!("redis://{}", fixture.lockgate.addr());
     let mut client = fixture.client();
     client.call(&["LOCK.ACQUIRE", CONTROLS, CONTROLS, "TTL", "600000", "META", "\u{202e}"]);
     client.call(&["SET", &format!("data{CONTROLS}"), "1"]);
@@ -314,7 +320,8 @@ fn no_subcommand_echoes_control_characters() {
 
 #[test]
 fn no_log_line_echoes_control_characters() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join(CONTROLS);
     for format in ["text", "json"] {
         fs::write(&file, format!("log.format = '{format}'")).unwrap();

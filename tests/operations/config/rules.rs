@@ -113,7 +113,8 @@ fn the_one_hidden_rule_among_twenty_thousand_is_found() {
 
 #[test]
 fn the_installed_file_is_short_and_each_of_its_settings_has_an_effect() {
-    let (installed, defaults) = (installed_file(), SourcesBuilder::new().load().config);
+    let installed = installed_file();
+    let defaults = SourcesBuilder::new().load().config;
     let loaded = file(&installed).load();
     assert!(installed.lines().count() < 30 && loaded.warnings.is_empty() && loaded.config == defaults);
     let enabled: Vec<&str> =

@@ -60,7 +60,8 @@ fn the_command_is_not_started_if_a_limit_would_cut_the_time() {
 
 #[test]
 fn the_lease_covers_the_time_while_the_command_runs_and_then_follows_the_ttl() {
-    let (fixture, folder) = (Fixture::new(), JobFolder::new());
+    let fixture = Fixture::new();
+    let folder = JobFolder::new();
     let lease_ms = || fixture.client().run("LOCK.INFO deploy").field("ttl").int();
     let started_at = Instant::now();
     let mut wrapper = folder.spawn(exec(&fixture, &["--at-least", "8s", "--ttl", "3s"], &["sh", "stubborn", "job"]));

@@ -50,7 +50,8 @@ fn exec_stands_in_place_of_flock() {
 
 #[test]
 fn max_time_stops_the_whole_job() {
-    let (fixture, folder) = (Fixture::new(), JobFolder::new());
+    let fixture = Fixture::new();
+    let folder = JobFolder::new();
     let script = "trap '' TERM; sh work child & wait";
     let wrapper = folder.spawn(exec(&fixture, &["--max-time", "3s", "--grace", "100ms"], &["sh", "-c", script]));
     let child = folder.pid("child");

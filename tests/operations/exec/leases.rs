@@ -8,7 +8,8 @@ use lockgate_testkit::{Fixture, Lockgate, Reply, eventually, tools};
 /// Runs a job that ignores SIGTERM, applies `fault`, and checks that a waiter on another node is granted only after the job's death. That
 /// node announces an address that never answers, so the job cannot move there.
 fn assert_killed_before_the_next_grant(url: impl FnOnce(&Fixture) -> String, fault: impl FnOnce(&Fixture)) {
-    let (fixture, folder) = (Fixture::new(), JobFolder::new());
+    let fixture = Fixture::new();
+    let folder = JobFolder::new();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let config = format!("[nodes]\nannounce = \"{}\"", silent.local_addr().unwrap());
     let other = Lockgate::for_server_with(&fixture.server, &config);
@@ -57,7 +58,8 @@ pub(super) const UNTIL_FINISH: &str = "echo $$ > job.pid; while [ ! -e finish ];
 
 #[test]
 fn the_job_survives_a_short_outage_and_a_broken_connection() {
-    let (fixture, folder) = (Fixture::new(), JobFolder::new());
+    let fixture = Fixture::new();
+    let folder = JobFolder::new();
     let wrapper = folder.spawn(exec(&fixture, &["--ttl", "60s"], &["sh", "-c", UNTIL_FINISH]));
     folder.pid("job");
     let client =
@@ -79,7 +81,8 @@ fn the_job_survives_a_short_outage_and_a_broken_connection() {
 
 #[test]
 fn a_lease_that_the_server_shortens_is_the_one_that_counts() {
-    let (fixture, folder) = (Fixture::with_config("max_ttl = \"8s\"\ndefault_ttl = \"8s\""), JobFolder::new());
+    let fixture = Fixture::with_config("max_ttl = \"8s\"\ndefault_ttl = \"8s\"");
+    let folder = JobFolder::new();
     let wrapper = folder.spawn(exec(&fixture, &["--ttl", "1h", "--grace", "1h"], &["sh", "stubborn", "job"]));
     let job = folder.pid("job");
     tools::signal(fixture.lockgate.pid(), Signal::SIGSTOP);

@@ -21,7 +21,8 @@ struct Job {
 
 impl Job {
     fn start(connect: &str, options: &[&str]) -> Job {
-        let (folder, script) = (JobFolder::new(), format!("echo $LOCKGATE_FENCE > fence; {UNTIL_FINISH}"));
+        let folder = JobFolder::new();
+        let script = format!("echo $LOCKGATE_FENCE > fence; {UNTIL_FINISH}");
         let wrapper = folder.spawn(exec_at(connect, options, &["sh", "-c", &script]));
         let pid = folder.pid("job");
         let fence = std::fs::read_to_string(folder.0.path().join("fence")).unwrap().trim().parse().unwrap();
@@ -136,7 +137,8 @@ fn nodes_are_restarted_in_turn_behind_a_balancer_after_a_failover() {
     // A user who may only acquire can neither list the nodes nor extend the lease.
     let users = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(users.path(), "user default on nopass +@all ~* &*\nuser ci on >pw +lock.acquire ~*\n").unwrap();
-    let (upstream, config) = (url(master_name.addr()), format!("[acl]\nfile = {:?}", users.path()));
+    let upstream = url(master_name.addr());
+    let config = format!("[acl]\nfile = {:?}", users.path());
     let mut nodes = [(); 2].map(|()| start_restartable_node(&upstream, &config));
     let balancer = Relay::round_robin(&Vec::from_iter(nodes.iter().map(Lockgate::addr)));
     let job = Job::start(&format!("redis://ci:pw@{}", balancer.addr()), &["--ttl", "2m"]);
@@ -263,7 +265,8 @@ fn the_job_stops_if_the_lock_had_another_holder_while_no_node_answered() {
 
 #[test]
 fn a_peer_address_that_leads_to_another_deployment_is_not_trusted() {
-    let (mut fixture, foreign) = (restartable_fixture(), Fixture::new());
+    let mut fixture = restartable_fixture();
+    let foreign = Fixture::new();
     let config = format!("[nodes]\nannounce = \"{}\"", foreign.lockgate.addr());
     let _peer = Lockgate::for_server_with(&fixture.server, &config);
     fixture.lockgate.await_log("discovered another node");
@@ -282,7 +285,8 @@ fn a_peer_address_that_leads_to_another_deployment_is_not_trusted() {
 #[test]
 fn an_acquire_with_a_fence_resumes_that_hold_and_takes_nothing() {
     let fixture = MultiNodeFixture::start(2);
-    let (fence, mut ann) = (fixture.client(0).run("LOCK.ACQUIRE k ann TTL 60000").int(), fixture.nodes[1].wire3());
+    let fence = fixture.client(0).run("LOCK.ACQUIRE k ann TTL 60000").int();
+    let mut ann = fixture.nodes[1].wire3();
     let value = ann.run("GET k").text();
     for (key, owner, fence) in [("k", "bob", fence), ("k", "ann", fence + 1), ("free", "ann", fence)] {
         assert_eq!(ann.run(&format!("LOCK.ACQUIRE {key} {owner} FENCE {fence} KEEPALIVE")), Reply::Nil);
@@ -302,7 +306,8 @@ fn an_acquire_with_a_fence_resumes_that_hold_and_takes_nothing() {
 #[test]
 fn every_subcommand_takes_several_addresses() {
     let fixture = Fixture::new();
-    let (up, down) = (fixture.lockgate.addr(), format!("127.0.0.1:{}", free_port()));
+    let up = fixture.lockgate.addr();
+    let down = format!("127.0.0.1:{}", free_port());
     let run = |line: String| Command::new(binary()).args(line.split(' ')).output().unwrap();
     for line in [
         format!("exec k --connect {down} --connect {up} -- true"),

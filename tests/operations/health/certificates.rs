@@ -77,7 +77,8 @@ fn await_reasons(lockgate: &Lockgate, expected: &[(&str, &str)]) -> serde_json::
 
 #[test]
 fn an_invalid_listener_certificate_degrades_health_until_it_is_replaced() {
-    let (issuer, server) = (Issuer::new(), RedisServer::start());
+    let issuer = Issuer::new();
+    let server = RedisServer::start();
     let valid = issuer.read("server.crt");
     issuer.replace("server.crt", &issuer.certificate("server", "leaf", -30, -3));
     let lockgate = with_admin(&server.url(), &issuer.0.tls_table(""));
@@ -109,12 +110,14 @@ fn an_invalid_listener_certificate_degrades_health_until_it_is_replaced() {
 #[test]
 fn every_other_tls_file_is_monitored_too() {
     let issuer = Issuer::new();
-    let (folder, port) = (issuer.0.folder().display().to_string(), free_port());
+    let folder = issuer.0.folder().display().to_string();
+    let port = free_port();
     let arguments = format!(
         "--tls-port {port} --tls-ca-cert-file {folder}/ca.crt --tls-cert-file {folder}/server.crt --tls-key-file {folder}/server.key"
     );
     let _server = RedisServer::start_with(ServerKind::Redis70, &arguments.split(' ').collect::<Vec<_>>());
-    let (old_ca, key) = (issuer.certificate("ca", "authority", -30, -1), issuer.read("server.key"));
+    let old_ca = issuer.certificate("ca", "authority", -30, -1);
+    let key = issuer.read("server.key");
     // An expired CA is no problem if its successor is in the same file.
     let both_cas = old_ca.clone() + &issuer.read("ca.crt");
     let files = [
@@ -138,7 +141,8 @@ fn every_other_tls_file_is_monitored_too() {
 
 #[test]
 fn an_empty_trust_store_is_named_as_the_cause() {
-    let (empty, url) = (tempfile::tempdir().unwrap(), format!("rediss://localhost:{}", free_port()));
+    let empty = tempfile::tempdir().unwrap();
+    let url = format!("rediss://localhost:{}", free_port());
     for arguments in [&["serve", "--listen", "127.0.0.1:0", "--admin", "off", "--upstream"][..], &["ping", "--connect"]]
     {
         let mut command = super::ping::lockgate_command();

@@ -119,7 +119,8 @@ fn a_node_that_is_too_old_is_named_in_health() {
 #[test]
 fn a_full_tracking_table_is_reported_and_slows_the_checks_down() {
     let server = RedisServer::start();
-    let (node, mut direct) = (serve(&server.url(), ""), server.wire());
+    let node = serve(&server.url(), "");
+    let mut direct = server.wire();
     direct.run("CONFIG SET tracking-table-max-keys 100");
     let mut client = node.wire();
     (0..300).for_each(|number| assert!(client.run(&format!("LOCK.ACQUIRE lock:{number} ann TTL 600000")).int() > 0));

@@ -92,7 +92,8 @@ fn a_master_of_a_cluster_is_drilled(kind: ServerKind) {
 
 #[test]
 fn a_hash_whose_field_expires_is_restored_on_valkey_91() {
-    let (certificates, tls_port) = (Certificates::make(&["backup"]), lockgate_testkit::server::free_port());
+    let certificates = Certificates::make(&["backup"]);
+    let tls_port = lockgate_testkit::server::free_port();
     let tls = certificates.folder().display();
     let settings = format!(
         "--tls-port {tls_port} --tls-cert-file {tls}/server.crt --tls-key-file {tls}/server.key --tls-ca-cert-file {tls}/ca.crt"

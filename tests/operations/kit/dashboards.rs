@@ -97,7 +97,8 @@ fn start_prometheus(folder: &Path, nodes: &[Lockgate], pushgateway: &HttpServer)
 /// Runs rounds in which ann holds a lock while bob waits on the other node, and then bob holds it. Returns the longest round in seconds,
 /// which bounds every hold and wait.
 fn run_load(nodes: &[Lockgate]) -> f64 {
-    let (mut ann, mut bob) = (nodes[0].wire(), nodes[1].wire());
+    let mut ann = nodes[0].wire();
+    let mut bob = nodes[1].wire();
     let mut longest = Duration::ZERO;
     for round in 0..ROUNDS {
         let started_at = Instant::now();
@@ -123,7 +124,8 @@ fn run_load(nodes: &[Lockgate]) -> f64 {
 
 /// The unit that a panel must have, and the range of the sum of a query's series.
 fn expectation(title: &str, legend: &str, longest_s: f64) -> (&'static str, RangeInclusive<f64>) {
-    let (slowest, positive) = (longest_s * BUCKET_RATIO, f64::MIN_POSITIVE);
+    let slowest = longest_s * BUCKET_RATIO;
+    let positive = f64::MIN_POSITIVE;
     let exactly = |value: f64| ("short", value..=value);
     match (title, legend) {
         ("Time to a grant", "median") | ("From a release to the next grant", _) => ("s", positive..=slowest),
@@ -171,7 +173,8 @@ fn alert_expressions() -> Vec<(String, String)> {
 
 #[test]
 fn every_dashboard_query_and_alert_matches_a_known_load() {
-    let (folder, certificates) = (tempfile::tempdir().unwrap(), Certificates::make(&[]));
+    let folder = tempfile::tempdir().unwrap();
+    let certificates = Certificates::make(&[]);
     let server = RedisServer::start_with(ServerKind::Redis70, &["--repl-diskless-sync-delay", "0"]);
     // The long timeouts keep a stall of the test machine from counting as a failed link.
     let health = "[health]\ncheck_interval = '500ms'\n[nodes]\ntimeout = '60s'\n[links]\nreply_timeout = '60s'\n";
@@ -212,7 +215,8 @@ fn every_dashboard_query_and_alert_matches_a_known_load() {
         let board: Value = serde_json::from_str(&std::fs::read_to_string(board).unwrap()).unwrap();
         for panel in board["panels"].as_array().unwrap() {
             for target in panel["targets"].as_array().unwrap() {
-                let (title, query) = (panel["title"].as_str().unwrap(), target["expr"].as_str().unwrap());
+                let title = panel["title"].as_str().unwrap();
+                let query = target["expr"].as_str().unwrap();
                 let (unit, range) = expectation(title, target["legendFormat"].as_str().unwrap(), longest_s);
                 assert_eq!(panel["fieldConfig"]["defaults"]["unit"], unit, "{title}");
                 let values = prometheus.query(query, end_s);

@@ -88,13 +88,15 @@ fn start(server: &RedisServer, listen: &str, id: &str) -> Lockgate {
 
 #[test]
 fn planned_changes_fire_no_alert_and_a_crash_does() {
-    let (server, mut recording) = (RedisServer::start(), Recording::default());
+    let server = RedisServer::start();
+    let mut recording = Recording::default();
     let new = |id| start(&server, "127.0.0.1:0", id);
     let stop = |mut node: Lockgate| {
         node.terminate();
         assert!(node.exit().success());
     };
-    let (a, b) = (new("a"), new("b"));
+    let a = new("a");
+    let b = new("b");
     recording.record(&[("a", &a), ("b", &b)], None);
 
     // A rolling update as in Kubernetes: a node with another name starts, then an old one stops.

@@ -14,7 +14,9 @@ pub(super) fn through(node: SocketAddr, arguments: &[&str]) -> Output {
 #[test]
 fn a_node_lists_by_its_own_rules_and_names_the_clients() {
     let fixture = Fixture::with_config("[[lock_keys]]\nmatch = 'job:*'\n");
-    let (node, mut ann, mut bob) = (fixture.lockgate.addr(), fixture.client(), fixture.client());
+    let node = fixture.lockgate.addr();
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
     ann.run("CLIENT SETNAME shop");
     ann.run("SET job:1 token NX PX 60000");
     ann.run(r#"LOCK.ACQUIRE orders:1 "ann\x1b[2J" TTL 60000"#);
@@ -34,7 +36,9 @@ fn a_node_lists_by_its_own_rules_and_names_the_clients() {
 #[test]
 fn an_export_through_a_node_is_imported_through_a_node() {
     let fixture = Fixture::with_config("limits.meta = '8kb'");
-    let (node, mut ann, meta) = (fixture.lockgate.addr(), fixture.client(), "m".repeat(6000));
+    let node = fixture.lockgate.addr();
+    let mut ann = fixture.client();
+    let meta = "m".repeat(6000);
     let fence = ann.run(&format!("LOCK.ACQUIRE orders:1 ann TTL 60000 META {meta}"));
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), stdout_of(&through(node, &["export"]))).unwrap();
@@ -67,7 +71,8 @@ fn a_hash_lock_is_listed_but_not_exported() {
 
 #[test]
 fn the_environment_selects_a_node_unless_an_upstream_is_named() {
-    let (fixture, other) = (Fixture::new(), RedisServer::start());
+    let fixture = Fixture::new();
+    let other = RedisServer::start();
     fixture.client().acquires("orders:1", "ann");
     let list = |flags: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
@@ -82,7 +87,8 @@ fn the_environment_selects_a_node_unless_an_upstream_is_named() {
 fn the_history_is_shown_on_the_command_line_and_in_the_api() {
     let server = RedisServer::start();
     let node = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], None);
-    let (admin, mut ann) = (Admin::of(&node), node.wire());
+    let admin = Admin::of(&node);
+    let mut ann = node.wire();
     ann.acquires("a/history", "ann");
     ann.releases("a/history", "ann");
     let events = eventually("the release is recorded", || {
@@ -99,7 +105,8 @@ fn the_history_is_shown_on_the_command_line_and_in_the_api() {
 
 #[test]
 fn without_an_upstream_or_an_embedded_server_the_node_at_the_listen_address_is_asked() {
-    let (fixture, state) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let fixture = Fixture::new();
+    let state = tempfile::tempdir().unwrap();
     let run = |arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
         command.env("XDG_STATE_HOME", state.path()).env("LOCKGATE_LISTEN", fixture.lockgate.addr().to_string());
@@ -112,7 +119,8 @@ fn without_an_upstream_or_an_embedded_server_the_node_at_the_listen_address_is_a
     std::fs::create_dir(state.path().join("lockgate")).unwrap();
     drop(std::os::unix::net::UnixListener::bind(state.path().join("lockgate/redis.sock")).unwrap());
     let installed = lockgate_testkit::tools::source_dir().join("configs/lockgate.toml");
-    let (exported, file) = (run(&["export", "--config", installed.to_str().unwrap()]), state.path().join("locks"));
+    let exported = run(&["export", "--config", installed.to_str().unwrap()]);
+    let file = state.path().join("locks");
     std::fs::write(&file, stdout_of(&exported)).unwrap();
     assert_eq!(stdout_of(&run(&["force", "orders:1"])), "orders:1: freed\n");
     stdout_of(&run(&["import", file.to_str().unwrap()]));

@@ -74,8 +74,10 @@ fn await_recorded(server: &RedisServer, name: &str) {
 
 #[test]
 fn a_folder_that_vanishes_is_refused_until_it_is_back() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
-    let (states, moved) = (folder.path().join("states"), folder.path().join("moved"));
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let states = folder.path().join("states");
+    let moved = folder.path().join("moved");
     let node = Node::start(&server.url(), &states);
     node.assert_new("prod");
     node.write("prod", 1);
@@ -98,7 +100,9 @@ fn a_folder_that_vanishes_is_refused_until_it_is_back() {
 
 #[test]
 fn a_second_node_needs_the_same_folder() {
-    let (server, shared, own) = (RedisServer::start(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let shared = tempfile::tempdir().unwrap();
+    let own = tempfile::tempdir().unwrap();
     let [first, second, apart] = [&shared, &shared, &own].map(|folder| Node::start(&server.url(), folder.path()));
     first.write("prod", 1);
     second.write("prod", 2);
@@ -112,7 +116,8 @@ fn a_second_node_needs_the_same_folder() {
 
 #[test]
 fn a_lost_file_is_refused_until_it_is_deleted() {
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let node = Node::start(&server.url(), folder.path());
     ["prod", "empty", "other"].into_iter().for_each(|name| node.write(name, 1));
     drop(node);
@@ -131,7 +136,9 @@ fn a_lost_file_is_refused_until_it_is_deleted() {
 
 #[test]
 fn a_folder_that_is_lost_for_good_can_be_replaced() {
-    let (server, lost, new) = (RedisServer::start(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let lost = tempfile::tempdir().unwrap();
+    let new = tempfile::tempdir().unwrap();
     Node::start(&server.url(), lost.path()).write("prod", 1);
     fs::write(new.path().join(".lockgate"), "").unwrap();
     let node = Node::start(&server.url(), new.path());
@@ -143,7 +150,8 @@ fn a_folder_that_is_lost_for_good_can_be_replaced() {
 
 #[test]
 fn folders_of_earlier_versions_open_whole() {
-    let (server, folders) = (RedisServer::start(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    let server = RedisServer::start();
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     for (folder, name, serial) in [(0, "a", 1), (0, "both", 7), (1, "b", 1), (1, "both", 3)] {
         fs::write(folders[folder].path().join(format!("{name}.tfstate")), state(serial)).unwrap();
     }
@@ -166,7 +174,9 @@ fn folders_of_earlier_versions_open_whole() {
 
 #[test]
 fn a_copy_is_served_unless_it_is_outdated() {
-    let (server, old, new) = (RedisServer::start(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let server = RedisServer::start();
+    let old = tempfile::tempdir().unwrap();
+    let new = tempfile::tempdir().unwrap();
     let node = Node::start(&server.url(), old.path());
     ["same", "changed", "deleted"].into_iter().for_each(|name| node.write(name, 1));
     for file in [".lockgate", "same.tfstate", "changed.tfstate", "deleted.tfstate"] {
@@ -183,7 +193,8 @@ fn a_copy_is_served_unless_it_is_outdated() {
     node.assert_refuses("created", MISSING_FILE);
     node.assert_refuses("changed", OLDER_FILE);
     assert_eq!(node.ask("DELETE", "changed", "").0, 500, "it may be the only copy");
-    let (file, aside) = (new.path().join("changed.tfstate"), new.path().join("aside"));
+    let file = new.path().join("changed.tfstate");
+    let aside = new.path().join("aside");
     fs::rename(&file, &aside).unwrap();
     node.delete("changed");
     fs::rename(&aside, &file).unwrap();
@@ -192,8 +203,11 @@ fn a_copy_is_served_unless_it_is_outdated() {
 
 #[test]
 fn an_upstream_that_loses_changes_gets_them_back() {
-    let (server, folder, own) = (RedisServer::start(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (node, mut upstream) = (Node::start(&server.url(), folder.path()), server.wire());
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let own = tempfile::tempdir().unwrap();
+    let node = Node::start(&server.url(), folder.path());
+    let mut upstream = server.wire();
     node.write("deleted", 1);
     assert_eq!(upstream.run("COPY lockgate:terraform earlier").int(), 1);
     node.delete("deleted");
@@ -208,7 +222,8 @@ fn an_upstream_that_loses_changes_gets_them_back() {
 
 #[test]
 fn without_the_record_files_are_served_and_no_state_is_new() {
-    let (mut server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let mut server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let node = Node::start(&server.url(), folder.path());
     node.write("prod", 1);
     let assert_only_reads_work = || {
@@ -227,7 +242,8 @@ fn without_the_record_files_are_served_and_no_state_is_new() {
 
 #[test]
 fn a_lock_waits_for_an_upstream_that_restarts() {
-    let (mut server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let mut server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let lockgate = start_node_at(&server.url(), &format!("state_dir = {:?}\n[links]\nhold = '15s'", folder.path()));
     let node = Node { admin: Admin::of(&lockgate), lockgate };
     node.write("prod", 1);
@@ -245,7 +261,8 @@ fn a_quorum_keeps_the_record_without_one_master() {
     let mut masters = [(); 3].map(|()| RedisServer::start());
     let addresses = masters.each_ref().map(|master| master.addr().to_string());
     let upstream = format!("redis-quorum://{}", addresses.join(","));
-    let (folder, own) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let own = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("prod.tfstate"), state(1)).unwrap();
     let node = Node::start(&upstream, folder.path());
     masters.iter().for_each(|master| await_recorded(master, "prod"));
@@ -260,7 +277,8 @@ fn a_quorum_keeps_the_record_without_one_master() {
 #[test]
 fn a_cluster_keeps_the_record() {
     let cluster = Cluster::start(ServerKind::Redis70);
-    let (folder, own) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let own = tempfile::tempdir().unwrap();
     Node::start(&cluster.url(), folder.path()).write("prod", 1);
     Node::start(&cluster.url(), own.path()).assert_refuses("prod", UNKNOWN_FOLDER);
 }

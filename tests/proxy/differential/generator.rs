@@ -65,7 +65,8 @@ pub fn conversation(seed: u64, kind: ServerKind, without: Option<&[Topic]>) -> C
     let excluded = if without.is_some() { &[] } else { Topic::KNOWN_DIFFERENCES };
     let mut rng = Rng::with_seed(seed);
     let sessions = rng.usize(1..=SESSIONS.len());
-    let (has_long_pauses, has_broadcasts) = (rng.bool(), rng.u8(0..4) == 0);
+    let has_long_pauses = rng.bool();
+    let has_broadcasts = rng.u8(0..4) == 0;
     let begins_with_password = rng.u8(0..12) == 0;
     let topics = if rng.u8(0..4) == 0 { pick_few_topics(topics, &mut rng) } else { topics };
     let mut generator = Generator {

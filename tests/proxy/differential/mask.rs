@@ -128,7 +128,8 @@ fn rewritten(frame: &[u8], ids: &Ids) -> Vec<u8> {
     let mut out = Vec::with_capacity(frame.len());
     let mut rest = frame;
     while let Some(end) = rest.windows(2).position(|pair| pair == b"\r\n") {
-        let (line, after) = (&rest[..end], &rest[end + 2..]);
+        let line = &rest[..end];
+        let after = &rest[end + 2..];
         if let Some((names, behind)) = channels(line, after) {
             out.extend(names);
             rest = behind;

@@ -329,7 +329,8 @@ impl<'a> Player<'a> {
     /// Describes a missing frame or a missing close, if there is one.
     fn find_missing(&self, transcript: &Transcript, checkpoint: &Checkpoint) -> Option<String> {
         for (at, connection) in self.connections.iter().enumerate() {
-            let ((shown, _), (count, is_ended)) = (&self.seen[at], checkpoint[at]);
+            let (shown, _) = &self.seen[at];
+            let (count, is_ended) = checkpoint[at];
             if shown.len() < count {
                 let frame = readable(&transcript.frames[at][shown.len()]);
                 let rest = readable(connection.rest());

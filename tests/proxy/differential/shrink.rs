@@ -75,7 +75,8 @@ fn is_comparable(conversation: &Conversation) -> bool {
     if conversation.steps.iter().flat_map(Step::sent).any(is_wrong) {
         return false;
     }
-    let (mut present, mut is_met) = (HashSet::new(), false);
+    let mut present = HashSet::new();
+    let mut is_met = false;
     for step in &conversation.steps {
         let asks_for_password = |command: &Command| command.get(2).is_some_and(|arg| arg == b"requirepass");
         match &step.action {

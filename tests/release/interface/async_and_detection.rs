@@ -23,7 +23,8 @@ pub fn collect(facts: &mut Facts, build: &Build) {
 }
 
 fn asynchronous_calls(facts: &mut Facts, node: &Lockgate) {
-    let (mut wire, mut other) = (node.wire3(), node.wire());
+    let mut wire = node.wire3();
+    let mut other = node.wire();
     let mut poll = |wire: &mut Wire, after: &str| {
         facts.run(wire, &[after]);
         let outcomes = wire.run("LOCK.POLL WAIT 600000");
@@ -63,7 +64,8 @@ fn plain_sets(facts: &mut Facts, node: &Lockgate) {
 }
 
 fn freeze_with_a_waiter(facts: &mut Facts, node: &Lockgate) -> Wire {
-    let (mut wire, mut waiter) = (node.wire3(), node.wire());
+    let mut wire = node.wire3();
+    let mut waiter = node.wire();
     wire.run("LOCK.FREEZE deploy:* incident");
     waiter.ask_line("LOCK.ACQUIRE deploy:web ann WAIT 600000");
     await_waiters(node, "deploy:web", 1);

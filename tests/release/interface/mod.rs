@@ -90,13 +90,15 @@ impl Facts {
 }
 
 fn collect(build: &Build) -> BTreeSet<String> {
-    let (mut facts, folder) = (Facts::default(), tempfile::tempdir().unwrap());
+    let mut facts = Facts::default();
+    let folder = tempfile::tempdir().unwrap();
     flags(&mut facts, build, "");
     settings(&mut facts, build);
     // The eviction policy gives the health report a reason to show.
     let server =
         RedisServer::start_with(ServerKind::Redis70, &["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"]);
-    let (certificates, audit) = (Certificates::make(&[]), folder.path().join("audit.jsonl"));
+    let certificates = Certificates::make(&[]);
+    let audit = folder.path().join("audit.jsonl");
     let config = format!(
         "admin_benchmark = true\nmax_queue = 2\nlisten_tls = '127.0.0.1:0'\naudit.file = {audit:?}\nnodes.timeout = '2s'\n\
          nodes.heartbeat = '200ms'\ntls.cert = '{0}/server.crt'\ntls.key = '{0}/server.key'\n",

@@ -10,8 +10,10 @@ const TERRAFORM_TOKEN: &str = "a-long-token-for-terraform";
 const TERRAFORM_CREDENTIALS: &str = "Basic dGVycmFmb3JtOmEtbG9uZy10b2tlbi1mb3ItdGVycmFmb3Jt";
 
 pub fn collect(facts: &mut Facts, build: &Build) {
-    let (mut server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
-    let (audit, states) = (folder.path().join("audit.jsonl"), folder.path().join("states"));
+    let mut server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let audit = folder.path().join("audit.jsonl");
+    let states = folder.path().join("states");
     std::fs::create_dir(&states).unwrap();
     let config = format!(
         "audit.file = {audit:?}\nterraform = {{ token = '{TERRAFORM_TOKEN}', state_dir = {states:?} }}\n\
@@ -91,7 +93,8 @@ fn routes(facts: &mut Facts, node: &Lockgate) {
 }
 
 fn terraform_states(facts: &mut Facts, node: &Lockgate) {
-    let (state, lock) = (r#"{"version":4}"#, r#"{"ID":"run"}"#);
+    let state = r#"{"version":4}"#;
+    let lock = r#"{"ID":"run"}"#;
     facts.request(node, "GET /api/terraform-state/secret", &[], "");
     #[rustfmt::skip]
     let requests = [

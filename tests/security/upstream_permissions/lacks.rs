@@ -55,7 +55,8 @@ fn each_required_rule_is_reported_with_its_grant(kind: ServerKind) {
     let server = RedisServer::start_with(kind, &[]);
     let all_rules = [usual_rules(url_user), rules(url_user, &[Need::WithReplicaWait])].concat();
     set_user(&server, "gate", &all_rules);
-    let (url, file) = (as_gate(&server.url()), tempfile::NamedTempFile::new().unwrap());
+    let url = as_gate(&server.url());
+    let file = tempfile::NamedTempFile::new().unwrap();
     let config = format!("wait_replicas = 1\n{CONFIG}");
     std::fs::write(file.path(), &config).unwrap();
     let node = serve(&url, &config);
@@ -67,7 +68,8 @@ fn each_required_rule_is_reported_with_its_grant(kind: ServerKind) {
 
 #[test]
 fn a_lack_on_one_master_of_a_cluster_is_reported() {
-    let (cluster, all_rules) = (Cluster::with(ServerKind::Redis70, 3, false, &[]), usual_rules(url_user));
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let all_rules = usual_rules(url_user);
     cluster.servers.iter().for_each(|server| set_user(server, "gate", &all_rules));
     let url = as_gate(&cluster.url());
     let node = serve(&url, CONFIG);
@@ -87,7 +89,8 @@ fn the_test_of_permissions_writes_nothing_and_causes_no_error(kind: ServerKind) 
     let server = RedisServer::start_with(kind, &[]);
     set_user(&server, "gate", &usual_rules(url_user));
     let node = serve(&as_gate(&server.url()), CONFIG);
-    let (admin, mut direct) = (Admin::of(&node), server.side_wire());
+    let admin = Admin::of(&node);
+    let mut direct = server.side_wire();
     let mut figure = |name: &str| -> u64 {
         let info = direct.run("INFO everything").text();
         info.lines().find_map(|line| line.strip_prefix(name)?.split(',').next()?.parse().ok()).unwrap_or(0)
@@ -153,7 +156,8 @@ fn start_with_locks() -> (Lockgate, RedisServer) {
 #[test]
 fn a_denied_command_fails_a_list_and_shortens_none() {
     let (node, server) = start_with_locks();
-    let (url, node_url) = (as_gate(&server.url()), format!("redis://app:pw@{}", node.addr()));
+    let url = as_gate(&server.url());
+    let node_url = format!("redis://app:pw@{}", node.addr());
     for rule in ["+scan", "+getrange", "+pttl", "+type", "+hlen", "+hrandfield", "+eval"] {
         set_user(&server, "gate", &rules_without(url_user, rule));
         set_user(&server, "app", &rules_without(client_user, rule));
@@ -194,7 +198,8 @@ fn an_unreadable_lock_fails_the_lists_of_the_urls_user_and_is_left_out_of_a_clie
 
 #[test]
 fn an_import_that_the_nodes_cannot_learn_of_fails() {
-    let (server, file) = (RedisServer::start(), tempfile::NamedTempFile::new().unwrap());
+    let server = RedisServer::start();
+    let file = tempfile::NamedTempFile::new().unwrap();
     set_user(&server, "gate", &["+@all ~lockgate:fence ~lockgate:h:* ~lockgate:q:*"]);
     std::fs::write(file.path(), r#"{"key":"job:a","owner":"ann","ttl_ms":60000}"#).unwrap();
     let run = run_cli(&["locks", "import", file.path().to_str().unwrap(), "--upstream", &as_gate(&server.url())]);

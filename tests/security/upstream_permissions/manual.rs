@@ -53,7 +53,8 @@ fn the_manual_has_the_current_list() {
     let path = tools::source_dir().join("docs/deploy/permissions.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let marker = page.find(START).unwrap();
-    let (start, end) = (marker + page[marker..].find('\n').unwrap() + 1, page.find(END).unwrap());
+    let start = marker + page[marker..].find('\n').unwrap() + 1;
+    let end = page.find(END).unwrap();
     if std::env::var_os("UPDATE_DOCS").is_some() {
         return std::fs::write(path, [&page[..start], &generated_part(), &page[end..]].concat()).unwrap();
     }

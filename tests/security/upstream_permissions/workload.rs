@@ -42,7 +42,8 @@ fn await_waiter(node: &Lockgate, key: &str, owner: &str) {
 
 /// `groups` has the key and mode of each shared or counted lock.
 fn use_lock_commands([one, other]: &[Lockgate; 2], groups: &[(&str, &str)]) {
-    let (mut ann, mut bob) = (client(one), client(other));
+    let mut ann = client(one);
+    let mut bob = client(other);
     let fence = ann.run("LOCK.ACQUIRE job:a ann KEEPALIVE").int();
     assert_eq!(ann.run("LOCK.EXTEND job:a ann 60000"), Reply::Int(1));
     bob.send_waiting_acquire("job:a", "bob");
@@ -94,7 +95,9 @@ fn use_cluster_mode(node: &Lockgate) {
 }
 
 fn use_library_locks([one, other]: &[Lockgate; 2]) {
-    let (mut holder, mut waiter, mut subscriber) = (client(one), client(other), client(other));
+    let mut holder = client(one);
+    let mut waiter = client(other);
+    let mut subscriber = client(other);
     let is_granted = |wire: &mut Wire, process| {
         script(wire, HASH_ACQUIRE, &["job:fair", "60000", &redisson_token(process)]) == Reply::Nil
     };
@@ -130,7 +133,8 @@ fn use_library_locks([one, other]: &[Lockgate; 2]) {
 
 /// The keys in all pages of `/api/locks`.
 fn listed_keys(admin: &Admin) -> Vec<String> {
-    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
+    let mut cursor = "0".to_owned();
+    let mut keys = Vec::new();
     loop {
         let page = admin.get(&format!("/api/locks?cursor={cursor}"));
         keys.extend(page["locks"].as_array().unwrap().iter().map(|lock| lock["key"].as_str().unwrap().to_owned()));

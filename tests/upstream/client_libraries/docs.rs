@@ -33,7 +33,8 @@ fn version(client: &str) -> String {
 fn the_documented_table_is_the_tested_table() {
     let mut table = "| Client | Modes | Only with a cluster upstream |\n|---|---|---|\n".to_owned();
     for modes in Vec::from_iter(setups()).chunk_by(|one, other| one.client == other.client) {
-        let (mut everywhere, mut on_cluster) = (Vec::new(), Vec::new());
+        let mut everywhere = Vec::new();
+        let mut on_cluster = Vec::new();
         for setup in modes {
             let mode = setup.mode.replace("single", "single server").replace("sentinel", "Sentinel");
             let mode = mode.replace("-replica", " with replica reads");
@@ -44,7 +45,8 @@ fn the_documented_table_is_the_tested_table() {
                 other => panic!("the table has no column for {} in the mode {mode}: {other:?}", setup.client),
             }
         }
-        let (name, version) = (modes[0].client.replace("Spring", "Spring Data Redis"), version(modes[0].client));
+        let name = modes[0].client.replace("Spring", "Spring Data Redis");
+        let version = version(modes[0].client);
         table += &format!("| {name} {version} | {} | {} |\n", everywhere.join(", "), on_cluster.join(", "));
     }
     assert!(

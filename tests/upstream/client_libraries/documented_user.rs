@@ -34,7 +34,8 @@ pub fn check_clients() {
         restrict_default_user(&upstream);
         (Lockgate::serve(&["--upstream", &upstream.url().replace("://", "://gate:pw@")], None), upstream)
     });
-    let (drivers, mut failures) = (Drivers::start(), Vec::new());
+    let drivers = Drivers::start();
+    let mut failures = Vec::new();
     for (node, upstream) in &deployments {
         let topology = upstream.kind();
         let works = |setup: &Setup| setup.outcome(topology, Entry::Direct) == Outcome::Works;

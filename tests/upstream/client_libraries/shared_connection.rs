@@ -68,7 +68,8 @@ impl Load {
         let open = |count| -> Result<Vec<Session>, String> {
             nodes.iter().cycle().take(count * nodes.len()).map(|node| self.open(driver, node)).collect()
         };
-        let (data_tasks, lock_tasks) = (open(DATA_TASKS)?, open(LOCK_TASKS)?);
+        let data_tasks = open(DATA_TASKS)?;
+        let lock_tasks = open(LOCK_TASKS)?;
         let started_at = Instant::now();
         let first_failure = Mutex::new(Ok(()));
         let report = |result: Result<(), String>| {
@@ -96,7 +97,8 @@ impl Load {
     }
 
     fn open(&self, driver: &Driver, node: &Lockgate) -> Result<Session, String> {
-        let (session, adapter) = (driver.session(), self.adapter);
+        let session = driver.session();
+        let adapter = self.adapter;
         session
             .expect(&format!("open {adapter} {} invoice:{adapter}:17 {LEASE_MS} {adapter}", node.port()), "opened")?;
         Ok(session)

@@ -180,7 +180,8 @@ fn a_scan_finds_a_key_that_moves_to_a_master_it_has_passed() {
     let (cluster, _lockgate, mut ann) = start("");
     let keys = [cluster.key_on(0, "k"), cluster.key_on(1, "k")];
     assert_eq!(ann.run(&format!("MSET {} 1 {} 1", keys[0], keys[1])), OK());
-    let (mut cursor, mut seen) = (0_u64, BTreeSet::new());
+    let mut cursor = 0_u64;
+    let mut seen = BTreeSet::new();
     while cursor != 0 || seen.is_empty() {
         let reply = ann.run(&format!("SCAN {cursor} MATCH k:* COUNT 1000"));
         seen.extend(reply.items()[1].items().iter().map(Reply::text));
@@ -210,7 +211,8 @@ fn a_command_does_not_overtake_one_whose_keys_have_partly_moved() {
         let migration = cluster.begin_migration(&tag, 1);
         migration.migrate_key(format!("{tag}b").as_bytes());
         let postponed = || cluster.sum_info_field("errorstat_TRYAGAIN:count=");
-        let (before, lines) = (postponed(), [*earlier, later].concat());
+        let before = postponed();
+        let lines = [*earlier, later].concat();
         let lines = Vec::from_iter(lines.iter().map(|line| line.replace('#', &tag)));
         ann.send(&Vec::from_iter(lines.iter().flat_map(|line| command(&Vec::from_iter(line.split(' '))))));
         eventually("the first is postponed", || (postponed() > before).then_some(()));

@@ -11,7 +11,8 @@ fn a_master_that_hangs_delays_only_its_own_keys() {
     let cluster = Cluster::with(ServerKind::Redis70, 2, false, &NO_FAILOVER);
     // Commands without keys go to the master with the lowest id.
     let hung = usize::from(cluster.id(1) < cluster.id(0));
-    let (stuck, free) = (cluster.key_on(hung, "k"), cluster.key_on(1 - hung, "k"));
+    let stuck = cluster.key_on(hung, "k");
+    let free = cluster.key_on(1 - hung, "k");
     let lockgate = cluster.lockgate_with("links.reply_timeout = '600s'");
     let [mut ann, mut bob, mut cat, mut dan] = [(); 4].map(|()| lockgate.wire());
     assert_eq!(ann.run(&format!("MSET {stuck} 0 {free} 0")), OK());
@@ -35,7 +36,8 @@ fn a_master_that_hangs_delays_only_its_own_keys() {
 fn a_call_behind_one_for_a_master_that_hangs_can_be_repeated_on_another_connection() {
     let cluster = Cluster::with(ServerKind::Redis70, 2, false, &NO_FAILOVER);
     let lockgate = cluster.lockgate_with("links.reply_timeout = '600s'");
-    let (mut first, [hung, free]) = (lockgate.wire(), [0, 1].map(|at| cluster.key_on(at, "k")));
+    let mut first = lockgate.wire();
+    let [hung, free] = [0, 1].map(|at| cluster.key_on(at, "k"));
     for key in [&hung, &free] {
         first.run(&format!("LOCK.ACQUIRE {{{key}}}earlier ann")).int();
     }
@@ -55,7 +57,8 @@ fn a_lock_command_gives_up_on_a_master_that_hangs_and_each_master_has_its_breake
     let mut cluster = Cluster::with(ServerKind::Redis70, 2, false, &NO_FAILOVER);
     let config = "[links]\nreply_timeout = '500ms'\nconnect_timeout = '1s'";
     let lockgate = Lockgate::serve(&["--upstream", &cluster.url(), "--admin", "127.0.0.1:0"], Some(config));
-    let (admin, mut ann) = (Admin::of(&lockgate), lockgate.wire());
+    let admin = Admin::of(&lockgate);
+    let mut ann = lockgate.wire();
     let lines = [0, 1].map(|at| format!("LOCK.ACQUIRE {} ann TTL 600000", cluster.key_on(at, "k")));
     let addresses = [0, 1].map(|at| cluster.servers[at].addr());
     let breakers_are = |states: [u8; 2]| {
@@ -80,7 +83,9 @@ fn a_lock_command_gives_up_on_a_master_that_hangs_and_each_master_has_its_breake
 fn databases_of_a_cluster_have_their_own_keys_locks_and_invalidations_on_valkey_91() {
     let cluster = Cluster::with(ServerKind::Valkey91, 2, false, &["--cluster-databases", "4"]);
     let lockgate = cluster.lockgate();
-    let (mut ann, mut bob, mut cat) = (lockgate.wire(), lockgate.wire(), lockgate.wire3());
+    let mut ann = lockgate.wire();
+    let mut bob = lockgate.wire();
+    let mut cat = lockgate.wire3();
     assert!(ann.run("SELECT 4").is_error("ERR"));
     assert_eq!([ann.run("SELECT 2"), ann.run("MSET a 2 b 2"), bob.run("SET a 0")], [OK(), OK(), OK()]);
     assert_eq!((ann.run("DBSIZE"), bob.run("DBSIZE")), (Reply::Int(2), Reply::Int(1)));
@@ -92,7 +97,8 @@ fn databases_of_a_cluster_have_their_own_keys_locks_and_invalidations_on_valkey_
     cat.ask_line("LOCK.ACQUIRE l cat WAIT 60000");
     eventually("cat waits", || (ann.run("LOCK.POSITION l cat") == Reply::Int(1)).then_some(()));
     // The lock and its queue move with their slot.
-    let (from, slot) = (cluster.master_of("l"), cluster.slot("l"));
+    let from = cluster.master_of("l");
+    let slot = cluster.slot("l");
     let line = format!("CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {}", cluster.id(1 - from));
     assert_eq!(cluster.servers[from].side_wire().run(&line), OK());
     eventually("the slot has moved", || (cluster.master_of("l") != from).then_some(()));
@@ -106,7 +112,8 @@ fn databases_of_a_cluster_have_their_own_keys_locks_and_invalidations_on_valkey_
 fn settings_notifications_and_big_replies_involve_every_master() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &NO_FAILOVER);
     let lockgate = cluster.lockgate();
-    let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
+    let mut ann = lockgate.wire();
+    let mut bob = lockgate.wire();
     assert_eq!(bob.run("CONFIG SET notify-keyspace-events E$"), OK());
     assert_eq!(ann.run("PSUBSCRIBE __keyevent@0__:set*").items()[2].int(), 1);
     let keys = [0, 1, 2].map(|at| cluster.key_on(at, "k"));
@@ -129,7 +136,8 @@ fn settings_notifications_and_big_replies_involve_every_master() {
 fn an_invalidation_follows_the_reply_that_it_makes_stale() {
     let cluster = Cluster::with(ServerKind::Redis70, 2, false, &NO_FAILOVER);
     let lockgate = cluster.lockgate_with("links.reply_timeout = '600s'");
-    let (mut ann, [slow, fast]) = (lockgate.wire3(), [0, 1].map(|at| cluster.key_on(at, "k")));
+    let mut ann = lockgate.wire3();
+    let [slow, fast] = [0, 1].map(|at| cluster.key_on(at, "k"));
     assert_eq!((ann.run("CLIENT TRACKING ON"), ann.run(&format!("GET {slow}"))), (OK(), Reply::Nil));
     cluster.servers[0].freeze();
     ann.send(&[&slow, &fast].map(|key| command(&["GET", key])).concat());
@@ -148,7 +156,8 @@ fn the_slow_log_and_running_snapshots_of_every_master_are_shown() {
     let lockgate = cluster.lockgate();
     let mut ann = lockgate.wire();
     for (at, server) in cluster.servers.iter().enumerate() {
-        let (mut direct, key) = (server.side_wire(), cluster.key_on(at, "k"));
+        let mut direct = server.side_wire();
+        let key = cluster.key_on(at, "k");
         direct.run("CONFIG SET slowlog-log-slower-than 0 rdb-key-save-delay 60000000");
         direct.run(&format!("SET {key} 1"));
         direct.run("CONFIG SET slowlog-log-slower-than -1");

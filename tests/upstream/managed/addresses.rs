@@ -68,7 +68,8 @@ fn wait_counts_the_replicas_of_the_shards_that_the_client_has_written() {
 #[test]
 fn tls_clients_are_given_tls_ports() {
     let certificates = Certificates::make(&[]);
-    let (server, cluster) = (RedisServer::start(), Cluster::with(ServerKind::Redis70, 3, false, &[]));
+    let server = RedisServer::start();
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     for url in [server.url(), cluster.url()] {
         let nodes = [(); 2].map(|()| Lockgate::serve(&["--upstream", &url], Some(&certificates.tls_table(""))));
         eventually("both nodes serve slots", || {
@@ -89,8 +90,10 @@ fn tls_clients_are_given_tls_ports() {
                     .split(|letter: char| !letter.is_ascii_alphanumeric())
                     .any(|word| word == port.to_string())
             };
-            let (secure, plain) = (client.call(command).unwrap(), nodes[0].wire().call(command));
-            let (tls_port, port) = (nodes[1].tls_addr().port(), nodes[1].port());
+            let secure = client.call(command).unwrap();
+            let plain = nodes[0].wire().call(command);
+            let tls_port = nodes[1].tls_addr().port();
+            let port = nodes[1].port();
             assert!(
                 names_port(&secure, tls_port) && !names_port(&secure, port),
                 "{url} {command:?}: {:?}",

@@ -24,7 +24,8 @@ fn two_nodes_follow_their_password_without_a_failed_call() {
         "upstream_password_file = 'FILE'",
         "upstream_password_command = ['cat', 'FILE']\nnodes.secret = 'the-same-on-both'",
     ] {
-        let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+        let server = RedisServer::start();
+        let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("password");
         set_password(&server, "gate", "token-0");
         replace_file(&file, "token-0\n");
@@ -34,7 +35,8 @@ fn two_nodes_follow_their_password_without_a_failed_call() {
         let nodes = [(); 2]
             .map(|()| Lockgate::serve(&["--upstream", &format!("redis://gate@{}", server.addr())], Some(&config)));
         nodes.iter().for_each(|node| _ = node.await_log("discovered another node"));
-        let (mut ann, mut bob) = (nodes[0].wire(), nodes[1].wire());
+        let mut ann = nodes[0].wire();
+        let mut bob = nodes[1].wire();
         let mut subscribers = Vec::new();
         for token in ["token-1", "token-2"] {
             ann.run("LOCK.ACQUIRE job ann TTL 600000 WAIT 10000").int();
@@ -106,7 +108,9 @@ fn a_self_signed_certificate_is_its_own_ca() {
         openssl.args(["-keyout", &path(&format!("{name}.key")), "-out", &path(&format!("{name}.crt"))]);
         assert!(openssl.output().unwrap().status.success());
     }
-    let (port, cert, key) = (free_port().to_string(), path("server.crt"), path("server.key"));
+    let port = free_port().to_string();
+    let cert = path("server.crt");
+    let key = path("server.key");
     let tls = ["--tls-port", &port, "--tls-cert-file", &cert, "--tls-key-file", &key, "--tls-auth-clients", "no"];
     let _server = RedisServer::start_with(ServerKind::Redis70, &tls);
     let authority = Certificates::make(&[]);

@@ -16,8 +16,8 @@ fn check(url: &str) -> (Option<i32>, String) {
 #[test]
 fn health_and_check_name_the_same_missing_capabilities() {
     on_each_profile("", |service, [node, _]| {
-        let (admin, expected) =
-            (Admin::of(node), BTreeSet::from_iter(service.profile.reasons.iter().map(|code| code.to_string())));
+        let admin = Admin::of(node);
+        let expected = BTreeSet::from_iter(service.profile.reasons.iter().map(|code| code.to_string()));
         let health = eventually(&format!("health has the reasons {expected:?}"), || {
             let health = admin.get("/api/health/detailed");
             let codes =
@@ -38,7 +38,8 @@ fn health_and_check_name_the_same_missing_capabilities() {
 
 #[test]
 fn check_leaves_no_key_behind() {
-    let (server, cluster) = (RedisServer::start(), Cluster::with(ServerKind::Redis70, 3, false, &[]));
+    let server = RedisServer::start();
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     for (url, servers) in [(server.url(), std::slice::from_ref(&server)), (cluster.url(), &cluster.servers)] {
         let (code, report) = check(&url);
         assert_eq!((code, report.matches(LOCK_PROOF).count()), (Some(0), servers.len()), "{report}");
@@ -50,7 +51,8 @@ fn check_leaves_no_key_behind() {
 fn check_fails_while_no_lock_can_be_granted_and_readiness_only_for_the_nodes_own_permissions() {
     let server = RedisServer::start();
     let node = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], None);
-    let (admin, mut side) = (Admin::of(&node), server.side_wire());
+    let admin = Admin::of(&node);
+    let mut side = server.side_wire();
     for (damage, repair, cause) in [
         ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0", "OOM"),
         ("CONFIG SET min-replicas-to-write 1", "CONFIG SET min-replicas-to-write 0", "NOREPLICAS"),
@@ -60,7 +62,8 @@ fn check_fails_while_no_lock_can_be_granted_and_readiness_only_for_the_nodes_own
         eventually("the node is ready", || (admin.ask("GET", "/readyz").status == 200).then_some(()));
         assert_eq!(side.run(damage), ok());
         assert!(matches!(node.wire().run("LOCK.ACQUIRE app:job ann"), Reply::Error(_)), "{damage}");
-        let (readiness, (code, report)) = (admin.ask("GET", "/readyz"), check(&server.url()));
+        let readiness = admin.ask("GET", "/readyz");
+        let (code, report) = check(&server.url());
         assert_eq!(readiness.status, if damage.starts_with("ACL") { 503 } else { 200 }, "{damage}");
         let blocker = report.lines().find(|line| line.starts_with("BLOCKER")).unwrap_or_default();
         assert!(code == Some(1) && blocker.contains(cause), "{damage}: {report}");
@@ -73,7 +76,8 @@ fn the_documented_permissions_suffice() {
     let page = std::fs::read_to_string(tools::source_dir().join("docs/deploy/permissions.md")).unwrap();
     let rules = page.split("# Upstream permissions").nth(1).and_then(|section| section.split("```").nth(1)).unwrap();
     let rules = rules.replace("<lock keys>", "job*").split_whitespace().collect::<Vec<_>>().join(" ");
-    let (server, cluster) = (RedisServer::start(), Cluster::with(ServerKind::Redis70, 3, false, &[]));
+    let server = RedisServer::start();
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     for (url, servers) in [(server.url(), std::slice::from_ref(&server)), (cluster.url(), &cluster.servers)] {
         for server in servers {
             assert_eq!(server.wire().run(&format!("ACL SETUSER gate on >pw {rules}")), ok());

@@ -91,7 +91,8 @@ fn commands_with_several_keys_keep_locks_everywhere_and_data_on_the_first_master
 fn a_transaction_takes_renews_and_releases_a_lock_on_every_master() {
     let quorum = start_initialized_quorum();
     for (mut ann, db) in [(quorum.lockgate.wire(), 0), (quorum.lockgate.wire3(), 3)] {
-        let (mut bob, select) = (quorum.lockgate.wire(), format!("SELECT {db}"));
+        let mut bob = quorum.lockgate.wire();
+        let select = format!("SELECT {db}");
         ann.run(&select);
         bob.run(&select);
         let on_all = |line: &str, is_right: fn(i64) -> bool| {
@@ -245,7 +246,8 @@ fn every_way_to_send_a_command_reaches_the_quorum() {
         send(&mut wire);
         await_holder(&quorum, "lock:a", None);
     }
-    let (mut wire, too_large) = (quorum.lockgate.wire(), "x".repeat(9 << 20));
+    let mut wire = quorum.lockgate.wire();
+    let too_large = "x".repeat(9 << 20);
     assert_eq!(wire.call(&["MSET", "data", &too_large, "other", "lock:a"]), b"+OK\r\n");
     wire.ask(&["MSET", "data", &too_large, "lock:a", "bob"]);
     assert!(wire.reply().is_error("ERR this command is longer"));
@@ -290,7 +292,8 @@ fn a_wait_that_ends_without_a_majority_has_one_error_code() {
 /// Each master writes its own time into the key of a shared lock, and needs a different while to compile a script again.
 #[test]
 fn commands_see_a_shared_lock_as_on_one_server_although_each_master_has_its_own_times() {
-    let (quorum, control) = (Quorum::start(), lockgate_testkit::Fixture::new());
+    let quorum = Quorum::start();
+    let control = lockgate_testkit::Fixture::new();
     let mut differing_rounds = 0;
     for round in 0..30 {
         let key = format!("lock:{round}");
@@ -317,7 +320,8 @@ fn commands_see_a_shared_lock_as_on_one_server_although_each_master_has_its_own_
 fn a_tracking_client_is_told_of_changes_to_the_locks_that_its_scripts_have_read() {
     let attempt =
         "local r = redis.call('set', KEYS[1], ARGV[1], 'NX', 'PX', 600000) redis.call('get', KEYS[1]) return r";
-    let (quorum, control) = (Quorum::start(), RedisServer::start());
+    let quorum = Quorum::start();
+    let control = RedisServer::start();
     take(&quorum, "lock:a");
     assert_eq!(control.wire().run("SET lock:a ann"), OK());
     for (mut holder, mut waiter) in [(control.wire(), control.wire()), (quorum.lockgate.wire(), quorum.lockgate.wire())]
@@ -344,7 +348,9 @@ fn a_delete_that_reaches_a_master_late_spares_the_next_holder() {
     ] {
         let key = keys.split(' ').next().unwrap();
         let interceptor = Interceptor::start(quorum.masters[2].addr(), format!("\r\n{name}\r\n").as_bytes());
-        let (first, second, third) = (quorum.masters[0].addr(), quorum.masters[1].addr(), interceptor.relay.addr());
+        let first = quorum.masters[0].addr();
+        let second = quorum.masters[1].addr();
+        let third = interceptor.relay.addr();
         let url = format!("redis-quorum://{first},{second},{third}");
         let distant = Lockgate::serve(&["--upstream", &url], None);
         take(&quorum, key);

@@ -8,7 +8,8 @@ use std::time::Duration;
 #[test]
 fn a_majority_that_answers_after_the_lease_grants_nothing() {
     let quorum = start_initialized_quorum();
-    let (mut ann, mut monitor) = (quorum.lockgate.wire(), quorum.masters[0].side_wire());
+    let mut ann = quorum.lockgate.wire();
+    let mut monitor = quorum.masters[0].side_wire();
     ann.acquires("warm", "ann");
     monitor.run("MONITOR");
     quorum.masters[1..].iter().for_each(RedisServer::freeze);
@@ -41,7 +42,8 @@ fn a_lease_that_ends_between_two_rounds_is_named_as_the_reason() {
 #[test]
 fn an_extension_needs_a_majority_and_restores_the_lock_on_a_master_that_answers_last() {
     let mut quorum = start_initialized_quorum();
-    let (fence, mut ann) = (acquire_on_all_masters(&quorum, "job", "ann"), quorum.lockgate.wire());
+    let fence = acquire_on_all_masters(&quorum, "job", "ann");
+    let mut ann = quorum.lockgate.wire();
     let extend = format!("LOCK.EXTEND job ann 60000 FENCE {fence}");
     quorum.masters[2].side_wire().run("DEL job");
     quorum.masters[2].freeze();

@@ -4,7 +4,8 @@ use super::*;
 
 #[test]
 fn a_set_nx_without_an_expiry_is_stored_without_one_as_by_redis() {
-    let (quorum, redis) = (Quorum::start(), RedisServer::start());
+    let quorum = Quorum::start();
+    let redis = RedisServer::start();
     for mut wire in [redis.wire(), quorum.lockgate.wire()] {
         assert_eq!(wire.run("SETNX account:7:lock fraud"), Reply::Int(1));
         assert_eq!(wire.run("SET account:8:lock fraud NX"), OK());

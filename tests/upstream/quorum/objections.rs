@@ -32,7 +32,8 @@ fn simulate_clock_jump(master: &RedisServer) {
 fn a_clock_jump_that_breaks_the_majority_makes_a_second_holder_with_a_higher_fence() {
     let quorum = start_initialized_quorum();
     let other = quorum.start_another_node("");
-    let (mut ann, mut bob) = (quorum.lockgate.wire(), other.wire());
+    let mut ann = quorum.lockgate.wire();
+    let mut bob = other.wire();
     let stale = acquire_on_all_masters(&quorum, "job", "ann");
     simulate_clock_jump(&quorum.masters[0]);
     assert_eq!(bob.run("LOCK.ACQUIRE job bob"), Reply::Nil, "two masters still have it");
@@ -63,7 +64,8 @@ fn guard_refuses_a_paused_holder_before_the_next_one_has_written_but_needs_a_sin
     for (lockgate, error) in
         [(&Lockgate::for_server(&server), "FENCED"), (&start_initialized_quorum().lockgate, "ERR LOCK.GUARD")]
     {
-        let ((stale, _), mut ann) = (pause_past_lease(lockgate), lockgate.wire());
+        let (stale, _) = pause_past_lease(lockgate);
+        let mut ann = lockgate.wire();
         let refused = ann.run(&format!("LOCK.GUARD job {stale} SET data ann"));
         assert!(refused.is_error(error), "{refused:?}");
         assert_eq!(ann.run("GET data"), Reply::Nil);
@@ -73,7 +75,8 @@ fn guard_refuses_a_paused_holder_before_the_next_one_has_written_but_needs_a_sin
 #[test]
 fn a_grant_that_is_delayed_on_its_way_to_the_client_has_the_lower_fence() {
     let quorum = start_initialized_quorum();
-    let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
+    let mut ann = quorum.lockgate.wire();
+    let mut bob = quorum.lockgate.wire();
     ann.ask_line("LOCK.ACQUIRE job ann TTL 500 WAIT 15000");
     // The reply has left Lockgate and stays unread.
     eventually("the grant is on its way", || ann.writer().peek(&mut [0]).ok());

@@ -92,7 +92,8 @@ fn a_guard_covers_the_leases_of_any_writer_and_ignores_data() {
 #[test]
 fn a_lost_lock_is_granted_again_only_after_its_lease() {
     let mut quorum = start_used_quorum(&[0]);
-    let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
+    let mut ann = quorum.lockgate.wire();
+    let mut bob = quorum.lockgate.wire();
     let sent_at = std::time::Instant::now();
     ann.run("LOCK.ACQUIRE job ann TTL 8000").int();
     await_holder(&quorum, "job", Some("ann"));

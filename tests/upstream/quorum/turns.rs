@@ -27,7 +27,8 @@ fn registrations(master: &RedisServer, key: &str) -> Vec<String> {
 
 /// Sends a call that becomes its node's best waiter, and waits until `master` knows it.
 fn queue_as_best(node: &Lockgate, master: &RedisServer, arguments: &str) -> Wire {
-    let (before, mut wire) = (registrations(master, "job"), node.wire());
+    let before = registrations(master, "job");
+    let mut wire = node.wire();
     wire.ask_line(&format!("LOCK.ACQUIRE job {arguments} WAIT 60000"));
     eventually("it is registered", || {
         registrations(master, "job").iter().any(|rank| !before.contains(rank)).then_some(())
@@ -38,11 +39,13 @@ fn queue_as_best(node: &Lockgate, master: &RedisServer, arguments: &str) -> Wire
 #[test]
 fn three_clients_on_each_node_get_their_turns() {
     with_each_outage(|nodes, master| {
-        let (grants, mut gate) = (Mutex::new(Vec::new()), nodes[0].wire());
+        let grants = Mutex::new(Vec::new());
+        let mut gate = nodes[0].wire();
         gate.acquires("job", "gate");
         std::thread::scope(|scope| {
             for number in 0..6 {
-                let (mut wire, grants) = (nodes[number % 2].wire(), &grants);
+                let mut wire = nodes[number % 2].wire();
+                let grants = &grants;
                 scope.spawn(move || {
                     while grants.lock().unwrap().len() < 90 {
                         let fence = wire.run(&format!("LOCK.ACQUIRE job w{number} WAIT 60000")).int();
@@ -86,7 +89,9 @@ fn a_release_notifies_the_next_node_without_the_first_master() {
     let mut quorum = start_initialized_quorum();
     let other = quorum.start_another_node("nodes.id = 'other'");
     quorum.masters[0].kill();
-    let (master, mut ann, mut bob) = (&quorum.masters[1], quorum.lockgate.wire(), other.wire());
+    let master = &quorum.masters[1];
+    let mut ann = quorum.lockgate.wire();
+    let mut bob = other.wire();
     for (key, release) in [("lock:1", "LOCK.RELEASE lock:1 ann"), ("lock:2", "DEL lock:2")] {
         let mut listener = master.side_wire();
         listener.run("SUBSCRIBE lockgate:turn:other");
@@ -102,7 +107,8 @@ fn a_release_notifies_the_next_node_without_the_first_master() {
 #[test]
 fn a_node_that_stops_with_the_best_waiter_holds_up_nobody() {
     let quorum = start_initialized_quorum();
-    let (mut other, master) = (quorum.start_another_node(""), &quorum.masters[1]);
+    let mut other = quorum.start_another_node("");
+    let master = &quorum.masters[1];
     let mut holder = quorum.lockgate.wire();
     holder.acquires("job", "holder");
     let _best = queue_as_best(&other, master, "best");

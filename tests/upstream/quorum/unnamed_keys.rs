@@ -7,7 +7,8 @@ const REDLOCK_5: &str = "96da70f7716f27d278a5218544df37fd8b0a5e4c";
 #[test]
 fn a_lock_without_a_rule_is_refused_and_the_suggested_rule_puts_it_on_every_master() {
     let quorum = Quorum::start();
-    let (mut shared, mut dedicated) = (quorum.lockgate.wire(), quorum.lockgate.wire());
+    let mut shared = quorum.lockgate.wire();
+    let mut dedicated = quorum.lockgate.wire();
     assert_eq!(dedicated.run("WATCH other"), OK());
     for wire in [&mut shared, &mut dedicated] {
         for line in [
@@ -34,8 +35,10 @@ fn a_lock_without_a_rule_is_refused_and_the_suggested_rule_puts_it_on_every_mast
 #[test]
 fn data_is_stored_on_the_first_master_as_by_redis() {
     let rules = "lock_keys = [{ match = 'seen:*', data = true }, { match = '*:lock' }]";
-    let (quorum, redis) = (Quorum::with(ServerKind::Redis70, "", rules), RedisServer::start());
-    let (mut ours, mut theirs) = (quorum.lockgate.wire(), redis.wire());
+    let quorum = Quorum::with(ServerKind::Redis70, "", rules);
+    let redis = RedisServer::start();
+    let mut ours = quorum.lockgate.wire();
+    let mut theirs = redis.wire();
     for (line, key) in [
         ("SET seen:1 x NX EX 86400", "seen:1"),
         ("SET seen:2:lock x NX EX 86400", "seen:2:lock"),

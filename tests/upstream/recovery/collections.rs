@@ -124,7 +124,8 @@ fn hashes_and_sorted_sets_replace_their_older_content() {
 #[test]
 fn a_permit_stays_released_although_the_only_node_has_not_seen_its_grant() {
     let mut deployment = start(UpstreamKind::OneServer, 1);
-    let (mut client, pool) = (deployment.client(0), key("pool"));
+    let mut client = deployment.client(0);
+    let pool = key("pool");
     assert_eq!(call(&mut client, PERMIT_TAKE, &[&pool], "ann"), 1);
     assert_eq!(deployment.upstream.master().wire().run(&format!("ZADD {pool} 1 {}", token("bob"))), Reply::Int(1));
     deployment.upstream.stop_replication();
@@ -231,7 +232,8 @@ fn the_holds_of_scripts_are_in_events_and_statistics_whichever_node_ends_them() 
 #[test]
 fn a_sorted_set_is_corrected_on_a_master_that_is_migrating_its_slot() {
     let mut deployment = start(UpstreamKind::Cluster, 2);
-    let ([mut a, mut b], semaphore) = (deployment.clients(), key("semaphore"));
+    let [mut a, mut b] = deployment.clients();
+    let semaphore = key("semaphore");
     ["ann", "bob"].into_iter().for_each(|name| assert_eq!(call(&mut a, PERMIT_TAKE, &[&semaphore], name), 1));
     let source = deployment.upstream.cluster().master_of(&semaphore);
     run_on(&deployment, source, "SAVE");

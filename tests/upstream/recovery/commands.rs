@@ -92,7 +92,8 @@ fn assert_survive_both_failures(keys: &Keys, deployment: &mut Deployment) {
 
 fn assert_takes_are_restored(topology: UpstreamKind, kind: ServerKind, cases: &[Case]) {
     let mut deployment = start_with_rules(topology, kind, 2);
-    let (mut client, mut keys) = (deployment.client(0), Keys::default());
+    let mut client = deployment.client(0);
+    let mut keys = Keys::default();
     deployment.upstream.master().side_wire().call(&["FUNCTION", "LOAD", LIBRARY]);
     deployment.upstream.stop_replication();
     for (rule, commands) in under_each_rule(cases) {
@@ -105,7 +106,8 @@ fn assert_takes_are_restored(topology: UpstreamKind, kind: ServerKind, cases: &[
 
 fn assert_writes_are_restored(topology: UpstreamKind, kind: ServerKind, cases: &[Case]) {
     let mut deployment = start_with_rules(topology, kind, 2);
-    let (mut clients, mut keys) = (deployment.clients(), Keys::default());
+    let mut clients = deployment.clients();
+    let mut keys = Keys::default();
     let mut writes = Vec::new();
     for node in 0..2 {
         for (rule, commands) in under_each_rule(cases) {
@@ -165,7 +167,8 @@ fn a_value_that_was_replaced_by_nothing_restorable_does_not_return() {
         (Rule::ALL, "MULTI; DEL $key; RPUSH $key item; EXEC"),
     ];
     let mut deployment = start_with_rules(UpstreamKind::OneServer, ServerKind::Redis70, 2);
-    let (mut clients, mut locks) = (deployment.clients(), Vec::new());
+    let mut clients = deployment.clients();
+    let mut locks = Vec::new();
     for node in 0..2 {
         for (rule, commands) in under_each_rule(cases) {
             let lock = rule.key(locks.len());
@@ -188,7 +191,8 @@ fn any_renewal_protects_a_lock_whose_node_has_crashed() {
         (Rule::ALL, "EVAL $renew 1 $key $token 1200000"),
     ];
     let mut deployment = start_with_rules(UpstreamKind::OneServer, ServerKind::Redis70, 2);
-    let (mut keys, mut renewals) = (Keys::default(), Vec::new());
+    let mut keys = Keys::default();
+    let mut renewals = Vec::new();
     for node in 0..2 {
         for (rule, commands) in under_each_rule(cases) {
             let lock = keys.add(rule, &format!("through node {node}: {commands}"));
@@ -260,13 +264,15 @@ fn a_read_of_a_lock_waits_for_its_recovery() {
 /// A read can be on its way before its node knows of the failover, and follow a redirect or a new link to the new master.
 fn assert_reads_find_the_lock_throughout(topology: UpstreamKind, failure: Failure) {
     let mut deployment = start_with_rules(topology, ServerKind::Redis70, 2);
-    let (lock, should_stop) = (Rule::Declared.key(1), AtomicBool::new(false));
+    let lock = Rule::Declared.key(1);
+    let should_stop = AtomicBool::new(false);
     deployment.upstream.stop_replication();
     take(&mut deployment.client(0), &lock, &token(1));
     std::thread::scope(|scope| {
         let _stop = SetOnDrop(&should_stop);
         for mut reader in deployment.clients() {
-            let (lock, should_stop) = (&lock, &should_stop);
+            let lock = &lock;
+            let should_stop = &should_stop;
             scope.spawn(move || {
                 while !should_stop.load(Ordering::SeqCst) {
                     assert_eq!(reader.call(&["GET", lock]), Reply::bulk(token(1)), "{topology:?}, {failure:?}");

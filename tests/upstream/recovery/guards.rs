@@ -348,10 +348,12 @@ fn the_locks_of_a_node_that_is_killed_during_a_resharding_survive_an_empty_resta
         .filter(|(key, _)| (1000..5000).contains(&Slot::for_key(key.as_bytes()).number()))
         .take(124)
         .collect();
-    let (mut owner, granted_at) = (deployment.client(0), Instant::now());
+    let mut owner = deployment.client(0);
+    let granted_at = Instant::now();
     locks.iter().for_each(|(key, ttl)| _ = owner.call(&["LOCK.ACQUIRE", key, "ann", "TTL", ttl]).int());
     acquire_for(&deployment, 0, "held", 600_000);
-    let (mut resharding, mut source) = (begin_resharding(cluster, 200), cluster.servers[0].side_wire());
+    let mut resharding = begin_resharding(cluster, 200);
+    let mut source = cluster.servers[0].side_wire();
     deployment.nodes[0].kill();
     assert!(resharding.wait().unwrap().success());
     let mut rival = deployment.client(1);
@@ -396,7 +398,8 @@ fn the_embedded_server_syncs_every_write_instead_of_a_guard() {
 fn count_second_holders(topology: UpstreamKind, config: &str, lease: Duration, count: usize) -> usize {
     let mut deployment = start(topology, &format!("{config}{GRACE}"));
     let is_granted_twice = |round: &usize| {
-        let (name, node) = (format!("job:{round}"), round % 2);
+        let name = format!("job:{round}");
+        let node = round % 2;
         deployment.await_discovery();
         (0..2).for_each(|node| _ = deployment.await_grants(node));
         deployment.upstream.stop_replication();

@@ -46,7 +46,8 @@ fn a_rule_says_which_of_its_locks_are_restored() {
     ];
     let mut deployment =
         start(&rules.map(|(prefix, settings, _)| format!("{{ match = '{prefix}:*'{settings} }}")).join(", "));
-    let (mut client, mut locks) = (deployment.client(0), Vec::new());
+    let mut client = deployment.client(0);
+    let mut locks = Vec::new();
     for (prefix, _, [restores_expiring, restores_lasting]) in rules {
         assert_eq!(client.run(&format!("SET {prefix}:expiring {} NX PX {LONG_MS}", token(1))).text(), "OK");
         assert_eq!(client.run(&format!("SET {prefix}:lasting {} NX", token(1))).text(), "OK");

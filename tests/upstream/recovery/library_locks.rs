@@ -69,7 +69,9 @@ fn a_lock_that_is_released_through_another_node_at_once_stays_released() {
         for number in 0..300 {
             let name = number.to_string();
             for hold in 0..3 {
-                let (grantor, releaser, is_fenced) = (random.usize(..2), random.usize(..2), random.u8(..3) == 0);
+                let grantor = random.usize(..2);
+                let releaser = random.usize(..2);
+                let is_fenced = random.u8(..3) == 0;
                 if is_fenced {
                     clients[grantor].acquire(&name, "ann");
                 } else {
@@ -175,7 +177,8 @@ fn a_demoted_master_does_not_deny_a_fenced_lock() {
 #[test]
 fn a_release_on_a_master_that_the_node_has_left_is_not_acknowledged() {
     let mut deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::Name), 1, LONG_GRACE);
-    let (mut client, mut releaser) = (deployment.client(0), deployment.nodes[0].wire());
+    let mut client = deployment.client(0);
+    let mut releaser = deployment.nodes[0].wire();
     deployment.upstream.stop_replication();
     client.set_nx("held", "token", LONG_MS);
     let mut old_master = deployment.upstream.master().side_wire();

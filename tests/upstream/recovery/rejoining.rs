@@ -103,7 +103,8 @@ fn a_frozen_master_of_a_cluster_keeps_no_node_from_its_successor() {
 
 #[test]
 fn neither_a_silent_sentinel_nor_a_long_backoff_hides_the_new_master() {
-    let (old, new) = (RedisServer::start(), RedisServer::start());
+    let old = RedisServer::start();
+    let new = RedisServer::start();
     let sentinel = Sentinel::start_alone(old.port(), "");
     let route = Relay::start(([127, 0, 0, 1], sentinel.port()).into());
     let url = format!("redis-sentinel://{}/{MASTER_NAME}", route.addr());

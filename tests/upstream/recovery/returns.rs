@@ -35,7 +35,8 @@ fn assert_held_before_first_node_reconnects(deployment: &Deployment) {
 #[test]
 fn a_name_moves_back_to_a_master_that_has_kept_running() {
     let mut deployment = Deployment::for_failovers(UpstreamKind::Name);
-    let (mut clients, mut keys) = (deployment.clients(), Keys::default());
+    let mut clients = deployment.clients();
+    let mut keys = Keys::default();
     let name = |what: &str, node: usize| format!("{what}-{node}");
     for (node, client) in clients.iter_mut().enumerate() {
         client.acquire(&name("kept", node), "ann");
@@ -185,7 +186,8 @@ fn close_other_links(master: &mut Wire, kept: &[&str]) {
 #[test]
 fn a_guarded_command_is_not_sent_while_only_its_own_link_works() {
     let deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::OneServer), 1, "links.hold = '100ms'");
-    let (mut holder, mut master) = (deployment.nodes[0].wire(), deployment.upstream.master().side_wire());
+    let mut holder = deployment.nodes[0].wire();
+    let mut master = deployment.upstream.master().side_wire();
     let guard = format!("LOCK.GUARD {} {}", key("job"), deployment.client(0).acquire("job", "ann"));
     // This leaves an idle dedicated link with the worker of the connection.
     assert_eq!(holder.run(&format!("{guard} INCR writes")), Reply::Int(1));
@@ -201,7 +203,8 @@ fn a_transaction_that_extends_a_lock_is_not_sent_while_only_its_own_link_works()
     let deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::OneServer), 1, "links.hold = '100ms'");
     let mut master = deployment.upstream.master().side_wire();
     deployment.client(0).set_nx("job", &token(1), LONG_MS);
-    let (mut holder, mut other) = (deployment.nodes[0].wire(), deployment.nodes[0].wire());
+    let mut holder = deployment.nodes[0].wire();
+    let mut other = deployment.nodes[0].wire();
     other.run("PING");
     holder.run("MULTI");
     holder.run(&format!("PEXPIRE {} {}", key("job"), 2 * LONG_MS));

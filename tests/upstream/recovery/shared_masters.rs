@@ -10,7 +10,9 @@ use lockgate_testkit::{Lockgate, Reply, ServerKind, eventually};
 fn a_release_at_maxmemory_stays_released() {
     for failure in [Failure::Crash, Failure::EmptyRestart] {
         let mut deployment = start_with_rules(UpstreamKind::OneServer, ServerKind::Redis70, 2);
-        let (mut clients, mut keys, mut locks) = (deployment.clients(), Keys::default(), Vec::new());
+        let mut clients = deployment.clients();
+        let mut keys = Keys::default();
+        let mut locks = Vec::new();
         for node in 0..2 {
             for rule in Rule::ALL {
                 let lock = keys.add(*rule, &format!("released through node {node}"));
@@ -54,7 +56,8 @@ fn users_with_the_rights_of_version_0_3_0_stay_protected() {
         deployment.nodes.push(Lockgate::serve(&["--upstream", &url], Some(LONG_GRACE)));
     }
     deployment.await_discovery();
-    let ([mut a, mut b], mut keys) = (deployment.clients(), Keys::default());
+    let [mut a, mut b] = deployment.clients();
+    let mut keys = Keys::default();
     for client in [&mut a, &mut b] {
         client.run("AUTH app secret");
     }

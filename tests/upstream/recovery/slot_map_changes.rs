@@ -30,7 +30,8 @@ fn address_of(server: &RedisServer) -> Address {
 
 impl Worker {
     fn start(master: &RedisServer) -> Self {
-        let (gate, cluster) = (Arc::<EpochGate>::default(), Arc::<ClusterState>::default());
+        let gate = Arc::<EpochGate>::default();
+        let cluster = Arc::<ClusterState>::default();
         let endpoint = Endpoint::from_address(address_of(master));
         let context = RouterContext {
             cluster: Some(cluster.clone()),
@@ -61,7 +62,8 @@ impl Worker {
 
 /// Runs `test` with a caller and the epoch that has admitted it, after the map has changed. Returns how often it has written to the new master.
 fn writes_after_map_change(test: impl AsyncFnOnce(Worker, LinkCaller, Arc<Epoch>)) -> i64 {
-    let (old, new) = (RedisServer::start(), RedisServer::start());
+    let old = RedisServer::start();
+    let new = RedisServer::start();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let worker = Worker::start(&old);

@@ -8,7 +8,8 @@ use lockgate_testkit::client::{LONG_MS, RELEASE_SCRIPT, key};
 fn a_lock_whose_key_had_a_reader_works_in_a_stalled_move() {
     let cluster = Cluster::start(ServerKind::Redis70);
     let node = cluster.lockgate_with("links.hold = '300ms'\nlock_keys = [{ match = 'lock:*', wait = '60s' }]");
-    let (mut wire, mut renewed) = (node.wire(), node.wire());
+    let mut wire = node.wire();
+    let mut renewed = node.wire();
     let [stays, moves, kept, library, read] = ["stays", "moves", "kept", "library", "read"].map(key);
     for key in [&stays, &moves, &kept, &library] {
         wire.run(&format!("LOCK.ACQUIRE {key} reader SHARED")).int();
@@ -39,7 +40,8 @@ fn a_lock_whose_key_had_a_reader_works_in_a_stalled_move() {
     assert_eq!(wire.call(&["EVAL", RELEASE_SCRIPT, "1", &library, "first"]), b":1\r\n");
     assert_eq!(waiter.reply().text(), "OK");
 
-    let (mut direct, mut left_ms) = (cluster.servers[source].side_wire(), i64::MAX);
+    let mut direct = cluster.servers[source].side_wire();
+    let mut left_ms = i64::MAX;
     eventually("the lease is renewed", || {
         let before_ms = std::mem::replace(&mut left_ms, direct.run(&format!("PTTL {kept}")).int());
         (left_ms > before_ms).then_some(())

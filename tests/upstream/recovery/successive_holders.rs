@@ -12,7 +12,8 @@ const OBTAIN: &str = "local holder = redis.call('GET', KEYS[1]) \
 
 fn assert_reused_tokens_survive_a_lossless_failure(topology: UpstreamKind) {
     let mut deployment = start_with_rules(topology, ServerKind::Redis70, 2);
-    let (mut clients, mut keys) = (deployment.clients(), Keys::default());
+    let mut clients = deployment.clients();
+    let mut keys = Keys::default();
     for rule in Rule::ALL {
         for choices in 0..16 {
             let [first, releaser, second, by_script] = [0, 1, 2, 3].map(|bit| choices >> bit & 1);
@@ -47,7 +48,8 @@ fn a_reused_token_survives_a_promotion_that_loses_nothing() {
 #[test]
 fn the_release_script_of_a_refused_rival_does_not_end_a_lock_that_is_passed_on() {
     let mut deployment = start_with_rules(UpstreamKind::OneServer, ServerKind::Redis70, 2);
-    let ([mut a, mut b], mut keys) = (deployment.clients(), Keys::default());
+    let [mut a, mut b] = deployment.clients();
+    let mut keys = Keys::default();
     for rule in Rule::ALL {
         let lock = keys.add(*rule, "extended after a rival's release script");
         take(&mut a, &lock, &token(1));
@@ -62,7 +64,9 @@ fn the_release_script_of_a_refused_rival_does_not_end_a_lock_that_is_passed_on()
 #[test]
 fn a_holder_replaces_a_deleted_one_in_every_restart_from_the_same_snapshot() {
     let mut deployment = start_with_rules(UpstreamKind::OneServer, ServerKind::Redis70, 2);
-    let (mut clients, mut keys, mut locks) = (deployment.clients(), Keys::default(), Vec::new());
+    let mut clients = deployment.clients();
+    let mut keys = Keys::default();
+    let mut locks = Vec::new();
     for rule in Rule::ALL {
         for (deleter, taker) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
             let lock = keys.add(*rule, &format!("deleted through node {deleter}, taken through node {taker}"));
@@ -82,7 +86,9 @@ fn a_holder_replaces_a_deleted_one_in_every_restart_from_the_same_snapshot() {
 fn assert_the_first_of_many_holders_does_not_return(topology: UpstreamKind) {
     const HOLDERS: usize = 100;
     let mut deployment = start_with_rules(topology, ServerKind::Redis70, 2);
-    let (mut clients, mut keys, mut locks) = (deployment.clients(), Keys::default(), Vec::new());
+    let mut clients = deployment.clients();
+    let mut keys = Keys::default();
+    let mut locks = Vec::new();
     for rule in Rule::ALL {
         for stays_held in [false, true] {
             let lock = keys.add(*rule, &format!("the last holder stays: {stays_held}"));

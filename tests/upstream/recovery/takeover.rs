@@ -181,7 +181,8 @@ fn damaged_names_harm_no_data_and_health_counts_their_locks() {
     acquire_many(&deployment.nodes[0], LOCKS);
     await_names(&deployment, 0, LOCKS as u64);
     deployment.nodes[0].kill();
-    let (mut master, chunks) = (master(&deployment), list_keys(&deployment, 0));
+    let mut master = master(&deployment);
+    let chunks = list_keys(&deployment, 0);
     assert!(chunks.len() > 3, "{chunks:?}");
     master.run(&format!("SETRANGE {} 20 x", chunks[0]));
     master.run(&format!("DEL {} {}", chunks[1], chunks[2]));

@@ -227,7 +227,8 @@ fn a_lock_whose_slot_has_moved_is_restored_on_its_new_shard() {
 #[test]
 fn an_uncontended_call_costs_one_script() {
     let deployment = Deployment::for_failovers(UpstreamKind::OneServer);
-    let (mut client, mut master) = (deployment.client(0), deployment.upstream.master().side_wire());
+    let mut client = deployment.client(0);
+    let mut master = deployment.upstream.master().side_wire();
     client.assert_free("first");
     master.run("CONFIG RESETSTAT");
     (0..100).for_each(|number| client.assert_free(&number.to_string()));

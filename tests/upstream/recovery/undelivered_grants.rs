@@ -8,7 +8,8 @@ use lockgate_testkit::{Lockgate, Reply, Wire, eventually};
 
 /// Gets `name` granted to an `ASYNC` call that is never polled. Returns its connection.
 fn leave_grant_unread(node: &Lockgate, name: &str, options: &str) -> Wire {
-    let (mut other, mut wire) = (Client::new(node), node.wire());
+    let mut other = Client::new(node);
+    let mut wire = node.wire();
     other.acquire(name, "bob");
     let call = format!("LOCK.ACQUIRE {} ann TTL {LONG_MS} WAIT 60000 ASYNC {options}", key(name));
     assert_eq!(wire.run(call.trim()), Reply::Int(0));
@@ -46,7 +47,8 @@ fn an_unread_grant_is_not_undone_after_an_extension() {
 #[test]
 fn an_unread_grant_of_a_quorum_is_not_undone_after_an_extension() {
     let quorum = Quorum::start();
-    let (mut first, second) = (quorum.start_another_node(""), quorum.start_another_node(""));
+    let mut first = quorum.start_another_node("");
+    let second = quorum.start_another_node("");
     assert_extended_hold_stays(&mut first, &second, "");
 }
 

@@ -19,7 +19,8 @@ fn a_full_registry_stops_no_lock_and_shows_in_health() {
     const LOCKS: usize = 1000;
     let mut deployment =
         Deployment::start(Upstream::for_failovers(UpstreamKind::OneServer), 1, "failover.memory = '32kb'");
-    let (mut client, mut wire) = (deployment.client(0), deployment.nodes[0].wire());
+    let mut client = deployment.client(0);
+    let mut wire = deployment.nodes[0].wire();
     client.acquire("first", "ann");
     let mut on_all_keys = |args: &[&str]| {
         let call = |number: usize| command(&[&[args[0], &key(&number.to_string())], &args[1..]].concat());

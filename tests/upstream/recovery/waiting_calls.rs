@@ -263,7 +263,9 @@ fn the_recovery_of_one_shard_neither_delays_another_nor_changes_its_fences() {
 
 #[test]
 fn a_released_lock_stays_released_if_a_flush_deletes_the_notes_of_the_recovery() {
-    let (granter, releaser, starter) = (0, 1, 2);
+    let granter = 0;
+    let releaser = 1;
+    let starter = 2;
     let mut deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::OneServer), 3, LONG_GRACE);
     deployment.client(starter).assert_free("first");
     deployment.client(releaser).assert_free("first");
@@ -295,7 +297,8 @@ fn a_released_lock_stays_released_if_a_flush_deletes_the_notes_of_the_recovery()
 
 #[test]
 fn a_released_lock_stays_released_if_a_flush_hides_the_end_of_the_recovery_from_a_node() {
-    let (granter, releaser) = (0, 1);
+    let granter = 0;
+    let releaser = 1;
     for starter in [granter, releaser] {
         let mut deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::OneServer), 2, LONG_GRACE);
         deployment.client(releaser).acquire("other", "bob");

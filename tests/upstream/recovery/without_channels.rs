@@ -102,7 +102,8 @@ fn a_round_for_a_moved_slot_does_not_wait_in_vain() {
     let [mut ann, mut bob] = nodes.each_ref().map(Client::new);
     ann.acquire("of-ann", "ann");
     bob.acquire("of-bob", "bob");
-    let (cluster, moved) = (upstream.cluster(), key("of-ann"));
+    let cluster = upstream.cluster();
+    let moved = key("of-ann");
     cluster.migrate_slot(&moved, (cluster.master_of(&moved) + 1) % cluster.masters);
     bob.assert_held("of-ann", "ann");
     ann.release("of-ann", "ann");

@@ -63,10 +63,12 @@ fn has_health_reason(node: &Lockgate, code: &str) -> bool {
 #[test]
 fn a_node_that_is_cut_off_with_the_master_tells_its_holders_before_others_get_their_locks() {
     run_in_namespace("a_node_that_is_cut_off_with_the_master_tells_its_holders_before_others_get_their_locks", || {
-        let ((master_port_tx, master_port_rx), (south_tx, south_rx)) = (channel::<u16>(), channel());
+        let (master_port_tx, master_port_rx) = channel::<u16>();
+        let (south_tx, south_rx) = channel();
         let remote_host = spawn_on_remote_host(move || {
             let master_port = master_port_rx.recv().unwrap();
-            let (bind, master) = (format!("127.0.0.1 {REMOTE_IP}"), format!("{LOCAL_IP} {master_port}"));
+            let bind = format!("127.0.0.1 {REMOTE_IP}");
+            let master = format!("{LOCAL_IP} {master_port}");
             let args = ["--bind", &bind, "--protected-mode", "no", "--replicaof", &master];
             let replica = RedisServer::start_with(ServerKind::Redis70, &args);
             eventually("the replica follows", || {
@@ -95,7 +97,8 @@ fn a_node_that_is_cut_off_with_the_master_tells_its_holders_before_others_get_th
         let (url, mut bob, mut cat) = south_rx.recv().unwrap();
         let north = Lockgate::serve(&["--upstream", &url], None);
         north.await_log("discovered another node");
-        let (mut ann, mut eve) = (north.wire3(), north.wire());
+        let mut ann = north.wire3();
+        let mut eve = north.wire();
         let old_fence = ann.run("LOCK.ACQUIRE replicated ann TTL 12000 KEEPALIVE").int();
         bob.send_waiting_acquire("replicated", "bob");
         assert_keeps_granting(&mut eve);
@@ -128,7 +131,9 @@ fn a_node_that_is_cut_off_with_the_master_tells_its_holders_before_others_get_th
 fn without_sentinels_the_replicas_confirm_the_master_and_without_both_only_releases_work() {
     let mut deployment = SentinelDeployment::start(ServerKind::Redis70);
     let [node, _peer] = two_nodes(&deployment.url(), "");
-    let (mut ann, mut bob, mut eve) = (node.wire(), node.wire(), node.wire());
+    let mut ann = node.wire();
+    let mut bob = node.wire();
+    let mut eve = node.wire();
     let unprotected = Lockgate::serve(&["--upstream", &deployment.url()], Some("[failover]\nreclaim = false"));
     ann.run("LOCK.ACQUIRE held ann TTL 600000").int();
     eventually("the Sentinels know which replica has priority 0", || {
@@ -268,7 +273,8 @@ fn in_a_cluster_a_replica_that_is_marked_down_may_have_been_promoted() {
     let cluster = Cluster::start(ServerKind::Redis70);
     let key = cluster.key_on(0, "lock");
     let [node, _peer] = two_nodes(&cluster.url(), "");
-    let (mut eve, mut direct) = (node.wire(), cluster.servers[0].side_wire());
+    let mut eve = node.wire();
+    let mut direct = cluster.servers[0].side_wire();
     cluster.servers[3].freeze();
     eventually("the replica is marked down", || {
         direct.run("CLUSTER NODES").text().contains("slave,fail ").then_some(())
@@ -300,7 +306,8 @@ fn a_node_whose_peer_has_left_never_stops() {
 fn neither_a_pause_of_the_node_nor_a_crash_of_the_master_stops_a_holder() {
     let mut deployment = SentinelDeployment::start(ServerKind::Redis70);
     let [node, _peer] = two_nodes(&deployment.url(), "");
-    let (mut ann, mut eve) = (node.wire3(), node.wire());
+    let mut ann = node.wire3();
+    let mut eve = node.wire();
     ann.run("LOCK.ACQUIRE held ann TTL 60000 KEEPALIVE").int();
     signal(node.pid(), Signal::SIGSTOP);
     eve.ask_line("LOCK.ACQUIRE other eve");

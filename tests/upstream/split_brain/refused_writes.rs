@@ -112,7 +112,8 @@ fn min_replicas_holds_on_redis_62_behind_sentinel_and_in_a_cluster() {
     obeys_min_replicas(&mut behind(&sentinel).wire(), &[&master]);
 
     let cluster = Cluster::with(ServerKind::Redis62, 2, false, &[]);
-    let (lockgate, at) = (cluster.lockgate(), cluster.master_of("a"));
+    let lockgate = cluster.lockgate();
+    let at = cluster.master_of("a");
     let mut client = lockgate.wire();
     obeys_min_replicas(&mut client, &[&cluster.servers[at], &cluster.servers[1 - at]]);
     cluster.migrate_slot("a", 1 - at);
@@ -147,7 +148,8 @@ fn redis_62_masters_of_a_quorum_without_enough_replicas_do_not_vote() {
 #[test]
 fn a_script_that_is_already_sent_obeys_min_replicas_on_redis_62() {
     let fixture = Fixture::on_server(ServerKind::Redis62);
-    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
+    let mut client = fixture.client();
+    let mut direct = fixture.direct_client();
     hold(&mut client);
     direct.run("CLIENT PAUSE 600000 WRITE");
     client.ask_line("LOCK.ACQUIRE lock:{a}:free bob");
@@ -161,7 +163,9 @@ fn a_script_that_is_already_sent_obeys_min_replicas_on_redis_62() {
 #[test]
 fn without_enough_replicas_redis_62_hands_over_renews_and_imports_nothing() {
     let fixture = Fixture::on_server(ServerKind::Redis62);
-    let (mut ann, mut bob, mut keeper) = (fixture.client(), fixture.client(), fixture.client3());
+    let mut ann = fixture.client();
+    let mut bob = fixture.client();
+    let mut keeper = fixture.client3();
     hold(&mut ann);
     bob.send_waiting_acquire("lock:{a}:held", "bob");
     fixture.await_waiters("lock:{a}:held", 1);
@@ -216,7 +220,8 @@ fn without_memory_grants_get_the_plain_error_and_holders_can_let_go(kind: Server
 on_each_server!(a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs: redis_62, redis_70, redis_86, valkey_91);
 fn a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
-    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
+    let mut client = fixture.client();
+    let mut direct = fixture.direct_client();
     hold(&mut client);
     std::fs::create_dir(fixture.server.socket().with_file_name("dump.rdb")).unwrap();
     direct.call(&["CONFIG", "SET", "save", "100000 1"]);
@@ -234,8 +239,10 @@ fn a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs(kind:
 fn a_demoted_redis_62_is_recognized() {
     let [old, new] = [0, 1].map(|_| RedisServer::start_with(ServerKind::Redis62, &[]));
     let sentinel = Sentinel::start_alone(old.port(), "");
-    let (following, fixed) = (behind(&sentinel), Lockgate::for_server(&old));
-    let (mut client, mut of_fixed) = (following.wire(), fixed.wire());
+    let following = behind(&sentinel);
+    let fixed = Lockgate::for_server(&old);
+    let mut client = following.wire();
+    let mut of_fixed = fixed.wire();
     hold(&mut client);
     hold(&mut of_fixed);
     // A fake master that accepts connections and never replies.

@@ -39,7 +39,8 @@ impl<'a> Wait<'a> {
 
     pub async fn run(&mut self) -> Result<Lease, Error> {
         while self.hold.has_users() {
-            let (asked_at, sent_before) = (Instant::now(), self.link.sent_count);
+            let asked_at = Instant::now();
+            let sent_before = self.link.sent_count;
             let result = self.ask().await;
             let deadline = self.deadline;
             let is_past = |grace| deadline.is_some_and(|deadline| Instant::now() >= deadline + grace);
@@ -98,7 +99,8 @@ impl<'a> Wait<'a> {
 
     /// Sends `LOCK.ACQUIRE`. Returns `None` if the wait was abandoned.
     async fn request(&mut self) -> Result<Option<Reply>, Error> {
-        let (hold, deadline) = (self.hold, self.deadline);
+        let hold = self.hold;
+        let deadline = self.deadline;
         let connect = async {
             match hold.options.is_ephemeral {
                 true => hold.session.connect_ephemeral().await,
@@ -204,7 +206,8 @@ async fn next_wait_outcome(link: &mut Link) -> Result<Outcome, Error> {
 
 fn build_request(hold: &Hold, deadline: Option<Instant>, wait_max: Duration, is_async: bool) -> Cmd {
     let wait = deadline.map_or(wait_max, |deadline| deadline.saturating_duration_since(Instant::now()).min(wait_max));
-    let (mut command, options) = (hold.lease_command(hold.ttl()), &hold.options);
+    let mut command = hold.lease_command(hold.ttl());
+    let options = &hold.options;
     if !wait.is_zero() {
         command.arg("WAIT").arg(to_millis(wait)).arg(is_async.then_some("ASYNC"));
         command.arg(options.is_standby.then_some("STANDBY"));

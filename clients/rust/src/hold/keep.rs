@@ -49,7 +49,8 @@ pub(super) async fn keep(hold: &Hold, link: &mut Link) {
 }
 
 async fn renew_until_lost(hold: &Hold, link: &mut Link) -> Loss {
-    let (mut check_every, mut retry_at) = (hold.options.check_every, None);
+    let mut check_every = hold.options.check_every;
+    let mut retry_at = None;
     loop {
         let Grant { fence, lease, .. } = hold.granted().expect("only a granted lock is kept");
         let renew_at = retry_at.unwrap_or(lease.start + (lease.length / 3).min(hold.options.renew_every));

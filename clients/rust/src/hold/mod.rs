@@ -27,7 +27,8 @@ pub(crate) async fn run(hold: Arc<Hold>, turn: Turn, deadline: Option<Instant>) 
     let mut link = Link::new(&hold.session, &hold.stored_key, &hold.owner.name);
     let mut wait = acquire::Wait::new(&hold, &mut link, deadline);
     let result = wait.run().await;
-    let (fence, is_in_doubt) = (wait.fence, wait.doubted_at.is_some());
+    let fence = wait.fence;
+    let is_in_doubt = wait.doubted_at.is_some();
     match result {
         Ok(lease) => {
             hold.grant(fence.unwrap_or_default(), lease);

@@ -14,7 +14,8 @@ use crate::session::RETRY_DELAY;
 
 /// Releases the lock, or leaves its queue. It retries for one lease, after which the lock has expired unless a node renews it.
 pub(super) async fn release(hold: &Hold, link: &mut Link, fence: Option<u64>) -> End {
-    let (give_up_at, sent_before) = (Instant::now() + hold.options.ttl, link.sent_count);
+    let give_up_at = Instant::now() + hold.options.ttl;
+    let sent_before = link.sent_count;
     let command = || hold.command("LOCK.RELEASE").arg(fence.map(|fence| ("FENCE", fence))).take();
     let error = loop {
         let was_held = match link.call(command, NODE_PATIENCE / 2).await {
@@ -54,7 +55,8 @@ async fn release_by_disconnect(hold: &Hold, link: &mut Link) -> Result<bool, Err
 
 /// Sets the lease to end at `expires_at`, and stops the renewals. It resumes the hold, which needs no permission beyond the grant's.
 pub(super) async fn leave_to_expire(hold: &Hold, link: &mut Link, expires_at: Instant) -> End {
-    let (give_up_at, fence) = (Instant::now() + hold.options.ttl, hold.granted().map(|grant| grant.fence));
+    let give_up_at = Instant::now() + hold.options.ttl;
+    let fence = hold.granted().map(|grant| grant.fence);
     stop_renewals(link);
     loop {
         let resume = async {

@@ -140,7 +140,8 @@ impl ClientPermissions {
     }
 
     pub(crate) fn is_script_command(&self, command: &[u8]) -> bool {
-        let (argv, catalog) = (args(command).take(2).collect::<Vec<_>>(), self.users.catalog());
+        let argv = args(command).take(2).collect::<Vec<_>>();
+        let catalog = self.users.catalog();
         matches!(catalog.find(&argv), CommandLookup::Command(id) if catalog.command(id).indirect_key_access == IndirectKeyAccess::Script)
     }
 
@@ -159,7 +160,8 @@ impl ClientPermissions {
     }
 
     fn denial_to_refusal(&self, denied: Denial, argv: &[&[u8]]) -> Box<Refusal> {
-        let (catalog, dialect) = (self.users.catalog(), self.users.dialect());
+        let catalog = self.users.catalog();
+        let dialect = self.users.dialect();
         Box::new(Refusal {
             error_text: denied.noperm_error(&self.user, catalog, dialect),
             log_entry: Some((denied.acl_log_reason(), denied.acl_log_object(catalog, argv).to_vec())),
@@ -248,7 +250,8 @@ impl ClientPermissions {
 /// Redis' error for an unknown command or subcommand.
 fn unknown_command_error(argv: &[&[u8]], catalog: &Catalog) -> Vec<u8> {
     if let (CommandLookup::UnknownSubcommand(_), [name, subcommand, ..]) = (catalog.find(argv), argv) {
-        let (name, subcommand) = (name.to_ascii_uppercase(), truncate(subcommand, ERROR_QUOTE_MAX_BYTES));
+        let name = name.to_ascii_uppercase();
+        let subcommand = truncate(subcommand, ERROR_QUOTE_MAX_BYTES);
         return [b"ERR unknown subcommand '", subcommand, b"'. Try ", &name, b" HELP."].concat();
     }
     errors::unknown_command_error(argv, |arg, max_len| truncate(arg, max_len).to_vec())

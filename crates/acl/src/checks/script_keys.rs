@@ -49,7 +49,8 @@ impl KnownScripts {
     pub(crate) fn add(&self, text: &[u8]) -> Option<CalledCommands> {
         let sha1 = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, text);
         let hex: String = sha1.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        let (commands, mut known) = (called_commands(text), self.read.lock().unwrap_or_else(PoisonError::into_inner));
+        let commands = called_commands(text);
+        let mut known = self.read.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= KNOWN_SCRIPTS_MAX {
             known.clear();
         }
@@ -75,7 +76,8 @@ fn is_word_byte(byte: u8) -> bool {
 
 /// Splits a script into words, quoted strings and operators. `None` for long brackets and escapes, which Lua might read differently.
 fn tokenize(text: &str) -> Option<Vec<&str>> {
-    let (mut rest, mut tokens) = (text.trim_ascii_start(), Vec::new());
+    let mut rest = text.trim_ascii_start();
+    let mut tokens = Vec::new();
     while let Some(&first) = rest.as_bytes().first() {
         let len = match first {
             b'-' if rest.starts_with("--") => rest.find(['\n', '\r']).unwrap_or(rest.len()),
@@ -149,7 +151,8 @@ fn called_commands(text: &[u8]) -> Option<CalledCommands> {
         *depth += i32::from(["(", "[", "{"].contains(token)) - i32::from([")", "]", "}"].contains(token));
         Some(*depth)
     };
-    let (script, mut commands) = (Script { depths: tokens.iter().scan(0, depth_after).collect(), tokens }, Vec::new());
+    let script = Script { depths: tokens.iter().scan(0, depth_after).collect(), tokens };
+    let mut commands = Vec::new();
     for (at, token) in script.tokens.iter().enumerate() {
         match (&script.tokens[..at], *token, &script.tokens[at + 1..]) {
             (_, "redis", [".", "call" | "pcall", "(", arguments @ ..]) => {

@@ -11,7 +11,8 @@ pub fn may_stay_subscribed<'a>(
     channels: impl Iterator<Item = &'a [u8]>,
     patterns: impl Iterator<Item = &'a [u8]>,
 ) -> bool {
-    let (channels, patterns) = (Vec::from_iter(channels), Vec::from_iter(patterns));
+    let channels = Vec::from_iter(channels);
+    let patterns = Vec::from_iter(patterns);
     let has_lost_all_keys = before.can_access_all_keys(false) && !after.can_access_all_keys(false);
     if !channels.iter().all(|channel| after.can_read_channel(channel))
         || (has_lost_all_keys && patterns.iter().any(|pattern| pattern.starts_with(RESERVED_PREFIX)))

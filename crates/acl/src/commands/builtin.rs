@@ -22,9 +22,11 @@ pub(crate) fn builtin_commands() -> Vec<CommandInfo> {
 
 fn parse_command_line(line: &str) -> Option<CommandInfo> {
     let mut fields = line.split(' ');
-    let (name, arity) = (fields.next()?, fields.next()?);
+    let name = fields.next()?;
+    let arity = fields.next()?;
     let split_list = |field: &str| field.split(',').filter(|item| *item != "-").map(str::to_owned).collect::<Vec<_>>();
-    let (flags, categories) = (split_list(fields.next()?), split_list(fields.next()?));
+    let flags = split_list(fields.next()?);
+    let categories = split_list(fields.next()?);
     let has = |flag: &str| flags.iter().any(|known| known == flag);
     Some(CommandInfo {
         name: name.into(),
@@ -39,7 +41,9 @@ fn parse_command_line(line: &str) -> Option<CommandInfo> {
 
 fn parse_key_spec(text: &str) -> Option<KeySpec> {
     let mut parts = text.split('/');
-    let (flags, begin, find) = (parts.next()?, parts.next()?, parts.next()?);
+    let flags = parts.next()?;
+    let begin = parts.next()?;
+    let find = parts.next()?;
     let begin = match begin.split_once('@') {
         Some((word, from)) => BeginSearch::Keyword { keyword: word.as_bytes().into(), from: from.parse().ok()? },
         None => begin.parse().map_or(BeginSearch::Unknown, BeginSearch::Index),

@@ -34,7 +34,9 @@ fn parse_command_entry(
     may_have_subcommands: bool,
 ) -> Result<Option<CommandInfo>, MalformedReply> {
     let CommandInfoHeader { name, arity, flags, key_range, remaining_fields } = CommandInfoHeader::read(cursor)?;
-    let (mut categories, mut key_specs, mut subcommands) = (Vec::new(), Vec::new(), Vec::new());
+    let mut categories = Vec::new();
+    let mut key_specs = Vec::new();
+    let mut subcommands = Vec::new();
     let mut tips = Tips::default();
     for field in remaining_fields {
         match field {
@@ -142,7 +144,8 @@ fn parse_begin_search(search: &Value<'_>) -> BeginSearch {
 }
 
 fn parse_find_keys(search: &Value<'_>) -> FindKeys {
-    let (number, step) = (|name| key_spec_number(search, name), key_spec_number(search, "keystep"));
+    let number = |name| key_spec_number(search, name);
+    let step = key_spec_number(search, "keystep");
     match search.get("type").and_then(Value::as_str) {
         Some("range") => FindKeys::Range { last: number("lastkey"), step, limit: number("limit") },
         Some("keynum") => FindKeys::Count { index: number("keynumidx"), first: number("firstkey"), step },

@@ -129,7 +129,8 @@ fn find_keys_by_numkeys(args: &[&[u8]], count_index: usize, store: Option<usize>
 /// Finds the keys of `SORT`: the source, and the destination of the last `STORE` option.
 fn find_sort_keys(args: &[&[u8]], keys: &mut KeyArgs) {
     keys.push(1, KeyPermission::READ);
-    let (mut at, mut store) = (2, None);
+    let mut at = 2;
+    let mut store = None;
     while let Some(arg) = args.get(at) {
         if is_one_of(arg, &["store"]) && at + 1 < args.len() {
             store = Some(at + 1);
@@ -159,7 +160,8 @@ fn find_migrate_keys(args: &[&[u8]], keys: &mut KeyArgs) -> bool {
 
 fn find_georadius_keys(args: &[&[u8]], keys: &mut KeyArgs) {
     keys.push(1, KeyPermission::READ);
-    let (mut at, mut store) = (5, None);
+    let mut at = 5;
+    let mut store = None;
     while at + 1 < args.len() {
         if is_one_of(args[at], &["store", "storedist"]) {
             at += 1;

@@ -77,7 +77,8 @@ impl DatabaseScope {
 
 /// The indices of the `DB` option values of a `COPY` command, or `None` if its options are invalid.
 fn db_option_indices(args: &[&[u8]]) -> Option<Vec<usize>> {
-    let (mut indices, mut at) = (Vec::new(), 3);
+    let mut indices = Vec::new();
+    let mut at = 3;
     while let Some(arg) = args.get(at) {
         if arg.eq_ignore_ascii_case(b"replace") {
             at += 1;

@@ -226,7 +226,8 @@ mod tests {
 
     #[test]
     fn a_key_with_variable_flags_is_found() {
-        let (begin, find_keys) = (BeginSearch::Index(1), FindKeys::Range { last: 0, step: 1, limit: 0 });
+        let begin = BeginSearch::Index(1);
+        let find_keys = FindKeys::Range { last: 0, step: 1, limit: 0 };
         let spec = KeySpec {
             permission: KeyPermission::WRITE,
             is_not_key: false,

@@ -20,7 +20,8 @@ pub struct SelectorDescription {
 
 impl SelectorDescription {
     pub(crate) fn from_selector(selector: &Selector, catalog: &Catalog, dialect: Dialect) -> SelectorDescription {
-        let (keys, channels) = (key_rules(selector).join(&b' '), channel_rules(selector).join(&b' '));
+        let keys = key_rules(selector).join(&b' ');
+        let channels = channel_rules(selector).join(&b' ');
         let databases = dialect.supports_db_rules.then(|| match selector.all_databases {
             true => b"alldbs".to_vec(),
             false => database_rule(selector).unwrap_or_default(),

@@ -13,7 +13,8 @@ pub(crate) type UsersByName = BTreeMap<Box<[u8]>, Arc<User>>;
 
 /// Parses an ACL file. Errors use Redis' wording, with `source` as the file name.
 pub(crate) fn parse(text: &[u8], source: &str, catalog: &Catalog, dialect: Dialect) -> Result<UsersByName, Vec<u8>> {
-    let (mut users, mut errors) = (UsersByName::new(), Vec::new());
+    let mut users = UsersByName::new();
+    let mut errors = Vec::new();
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let location = format!("{source}:{number}");
         let location = location.as_bytes();
@@ -50,7 +51,8 @@ fn apply_rules(user: &mut User, rules: &[&[u8]], location: &[u8], catalog: &Cata
     let Ok(rules) = merge_selector_args(rules, dialect) else {
         return [location, b": Unmatched parenthesis in selector definition."].concat();
     };
-    let (mut errors, mut has_invalid_rule) = (Vec::new(), false);
+    let mut errors = Vec::new();
+    let mut has_invalid_rule = false;
     for rule in rules.iter().map(|rule| trim(rule, b"\t\r\n")) {
         let Err(error) = user.apply_rule(rule, catalog, dialect) else { continue };
         let message = format!(": {error}. ");

@@ -58,7 +58,8 @@ fn split_comment(line: &[u8]) -> (&[u8], &[u8]) {
         return if starts_with_hash(comment) { (line, b"") } else { (b"", line) };
     }
     let starts_comment = |at: &usize| {
-        let (before, after) = (&line[..*at], &line[at + 1..]);
+        let before = &line[..*at];
+        let after = &line[at + 1..];
         line[*at] == b'#'
             && before.last().is_some_and(is_blank)
             && after.first().is_none_or(|next| is_blank(next) || *next == b'#')

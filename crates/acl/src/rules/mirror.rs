@@ -35,7 +35,8 @@ pub fn upstream_user_rules(user: &User, catalog: &Arc<Catalog>) -> Vec<Vec<u8>> 
 /// Formats `selector` for the upstream server. Names each command, because categories differ between servers and include Lockgate's
 /// commands.
 fn selector_rules(selector: &Selector, catalog: &Catalog) -> Vec<Vec<u8>> {
-    let (commands, mut rules) = (&selector.commands, key_channel_db_rules(selector));
+    let commands = &selector.commands;
+    let mut rules = key_channel_db_rules(selector);
     rules.push(allow_or_deny_rule(commands.allows_all, b"@all"));
     if commands.allows_all {
         return rules;

@@ -52,11 +52,12 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        #[test]
-        fn a_short_cut_changes_no_answer(pattern in "[ab*?\\[\\]\\\\]{0,6}", text in "[ab*?]{0,6}") {
-            let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
-            let expected = if text.is_empty() { pattern.is_empty() } else { glob::matches(pattern, text) };
-            prop_assert_eq!(AclPattern::new(pattern).matches(text), expected);
+            #[test]
+            fn a_short_cut_changes_no_answer(pattern in "[ab*?\\[\\]\\\\]{0,6}", text in "[ab*?]{0,6}") {
+                let pattern = pattern.as_bytes();
+    let text = text.as_bytes();
+                let expected = if text.is_empty() { pattern.is_empty() } else { glob::matches(pattern, text) };
+                prop_assert_eq!(AclPattern::new(pattern).matches(text), expected);
+            }
         }
-    }
 }

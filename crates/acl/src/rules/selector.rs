@@ -136,7 +136,8 @@ impl AllowedCommands {
     /// Applies `+command|arg`, which allows a subcommand or, for a command without subcommands, a first argument.
     fn allow_with_first_arg(&mut self, name: &[u8], separator: usize, catalog: &Catalog) -> Result<(), RuleError> {
         let id = catalog.find_by_name(&name[..separator]).ok_or(RuleError::Unknown)?;
-        let (command, arg) = (catalog.command(id), &name[separator + 1..]);
+        let command = catalog.command(id);
+        let arg = &name[separator + 1..];
         if command.parent.is_some() {
             return Err(RuleError::FirstArgOfSubcommand);
         }

@@ -92,7 +92,8 @@ enum GlobToken<'a> {
 }
 
 fn tokenize_glob(glob: &[u8]) -> Vec<GlobToken<'_>> {
-    let (mut tokens, mut rest) = (Vec::new(), glob);
+    let mut tokens = Vec::new();
+    let mut rest = glob;
     while let Some((first, tail)) = rest.split_first() {
         let (token, after) = match (first, tail) {
             (b'*', _) => (GlobToken::Star, tail),

@@ -104,7 +104,8 @@ pub(crate) fn duration_order_errors(config: &Config) -> Vec<([&'static str; 2], 
 /// The error message if the first key's duration exceeds the second's.
 pub(super) fn duration_order_error((small, value): (&str, Duration), (large, max): (&str, Duration)) -> Option<String> {
     (value > max).then(|| {
-        let (value, max) = (format_duration(value), format_duration(max));
+        let value = format_duration(value);
+        let max = format_duration(max);
         format!("{small} ({value}) is longer than {large} ({max}); lower {small} or raise {large}")
     })
 }

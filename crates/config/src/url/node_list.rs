@@ -39,7 +39,9 @@ pub fn parse_node_list(values: &[&str]) -> Result<Vec<Endpoint>, NodeListError> 
 fn split_urls(value: &str) -> Vec<&str> {
     let starts_url =
         |rest: &str| UrlScheme::split_from_url(rest.trim_start()).is_ok_and(|(scheme, _)| scheme.is_explicit);
-    let (list, mut urls, mut start) = (without_quotes(value.trim()), Vec::new(), 0);
+    let list = without_quotes(value.trim());
+    let mut urls = Vec::new();
+    let mut start = 0;
     for (comma, _) in list.match_indices(',').filter(|(comma, _)| starts_url(&list[comma + 1..])) {
         urls.push(&list[start..comma]);
         start = comma + 1;

@@ -96,7 +96,8 @@ fn default_port(scheme: UrlScheme) -> u16 {
 /// Divides `host:port,name=value,…` into hosts and options.
 fn split_connection_string(scheme: UrlScheme, text: &str) -> Option<(&str, &str)> {
     let comma = text[..text.find('=')?].rfind(',')?;
-    let (hosts, options) = (&text[..comma], &text[comma + 1..]);
+    let hosts = &text[..comma];
+    let options = &text[comma + 1..];
     let has_options = match text.contains('@') {
         true => !scheme.is_explicit && options.split(',').any(is_known_url_option),
         false => !options.split('=').next()?.contains(['/', '?']),

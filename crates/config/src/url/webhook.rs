@@ -81,7 +81,8 @@ impl Webhook {
             return None;
         }
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let (url, authority) = (url.to_owned(), authority.to_owned());
+        let url = url.to_owned();
+        let authority = authority.to_owned();
         Some(Webhook { url, is_tls, host, port, authority, path, authorization: None, auth_failure_hint: None })
     }
 }

@@ -70,7 +70,8 @@ pub fn to_family_glob(name: &[u8]) -> Vec<u8> {
 
 /// From the first to the last ID of letters and digits that is no hexadecimal number, between the last two colons that have such an ID.
 pub(super) fn random_id_span(name: &[u8]) -> Option<Range<usize>> {
-    let (mut span, mut start) = (None::<Range<usize>>, 0);
+    let mut span = None::<Range<usize>>;
+    let mut start = 0;
     for word in name.split(|byte| !is_word_byte(*byte)) {
         let end = start + word.len();
         if is_id(word) && !word.iter().all(u8::is_ascii_hexdigit) {

@@ -79,7 +79,8 @@ impl Ledger {
     /// rely on a lock that has run out.
     pub fn sweep(&mut self, now: MonotonicTime, keeps_expired: bool) {
         self.keeps_expired = keeps_expired;
-        let (capacity, start) = (self.entries.capacity(), self.checks.sweep_cursor);
+        let capacity = self.entries.capacity();
+        let start = self.checks.sweep_cursor;
         let end = (start + (capacity / SWEEP_DIVISOR).max(SWEEP_ENTRIES_MIN)).min(capacity);
         for at in start..end {
             let Some(entry) = self.entries.get_mut(at) else { continue };
@@ -102,7 +103,8 @@ impl Ledger {
         if end == capacity {
             self.trim(now);
             // Without a link that takes the checks, the indexes of dropped entries would pile up.
-            let (entries, checks) = (&self.entries, &mut self.checks);
+            let entries = &self.entries;
+            let checks = &mut self.checks;
             if checks.delayed.len() + checks.urgent.len() > 2 * entries.len() {
                 let mut seen = vec![false; entries.capacity()];
                 let mut is_first =

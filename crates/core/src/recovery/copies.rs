@@ -24,13 +24,17 @@ pub struct LeaseCopy {
 
 impl LeaseCopy {
     fn of(entry: &Entry, now: MonotonicTime) -> Option<LeaseCopy> {
-        let (key, released_fence) = (entry.key(), entry.released_fence);
+        let key = entry.key();
+        let released_fence = entry.released_fence;
         if entry.is_lease() && entry.until > now && entry.fence() > 0 {
             let left_ms = (entry.until != NO_EXPIRY).then(|| entry.until.micros_since(now).div_ceil(1000));
-            let (number, position, value) = (entry.number, entry.position, entry.value().to_vec());
+            let number = entry.number;
+            let position = entry.position;
+            let value = entry.value().to_vec();
             return Some(LeaseCopy { key, number, position, released_fence, value, left_ms });
         }
-        let (number, position) = (entry.absent_at, if entry.role == Role::Absent { entry.position } else { 0 });
+        let number = entry.absent_at;
+        let position = if entry.role == Role::Absent { entry.position } else { 0 };
         (number > 0).then(|| LeaseCopy { key, number, position, released_fence, value: Vec::new(), left_ms: None })
     }
 

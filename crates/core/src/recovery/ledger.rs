@@ -422,7 +422,8 @@ impl Ledger {
         let entry = Entry::new(key, (self.rules.slot_of)(key.lock_name()), value);
         let hash = entry.index_hash();
         self.other_bytes += entry.size_bytes();
-        let (at, entries) = (self.entries.insert(entry), &self.entries);
+        let at = self.entries.insert(entry);
+        let entries = &self.entries;
         self.index_by_key.insert_unique(hash, at as u32, |at| entries[*at as usize].index_hash());
         at
     }

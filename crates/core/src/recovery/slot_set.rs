@@ -35,7 +35,8 @@ impl SlotSet {
     /// Returns whether the slot is new.
     pub fn insert(&mut self, slot: u16) -> bool {
         debug_assert!(slot < SLOT_COUNT);
-        let ((index, bit), is_new) = (position(slot), !self.contains(slot));
+        let (index, bit) = position(slot);
+        let is_new = !self.contains(slot);
         self.words.resize(self.words.len().max(index + 1), 0);
         self.words[index] |= bit;
         is_new
@@ -43,7 +44,8 @@ impl SlotSet {
 
     /// Returns whether the set had the slot.
     pub fn remove(&mut self, slot: u16) -> bool {
-        let ((index, bit), was_present) = (position(slot), self.contains(slot));
+        let (index, bit) = position(slot);
+        let was_present = self.contains(slot);
         if was_present {
             self.words[index] &= !bit;
             self.words.truncate(self.words.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1));
@@ -64,7 +66,8 @@ impl SlotSet {
         debug_assert!(slots.end <= SLOT_COUNT);
         let mut next = slots.start;
         while next < slots.end {
-            let (index, count) = (usize::from(next / 64), (64 - next % 64).min(slots.end - next));
+            let index = usize::from(next / 64);
+            let count = (64 - next % 64).min(slots.end - next);
             self.words.resize(self.words.len().max(index + 1), 0);
             self.words[index] |= u64::MAX >> (64 - count) << (next % 64);
             next += count;
@@ -107,7 +110,8 @@ impl SlotSet {
         let mut next = 0;
         for range in text.split(',').filter(|range| !range.is_empty()) {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
-            let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);
+            let first: u16 = first.parse().ok()?;
+            let last: u16 = last.parse().ok()?;
             if first < next || last < first || last >= SLOT_COUNT {
                 return None;
             }

@@ -65,7 +65,8 @@ fn a_release_is_kept_for_the_longest_lease_if_the_hold_was_first_seen_when_it_wa
 
 #[test]
 fn the_release_of_a_lease_of_a_century_is_forgotten_after_an_hour() {
-    let (mut node, hold) = (ledger(&[]), hold(5));
+    let mut node = ledger(&[]);
+    let hold = hold(5);
     let state = KeyState::Present { content: Ok(&hold), left_ms: Some(100 * 365 * 86_400_000) };
     node.record(&key(), Record { number: 5, position: 0, state, origin: Origin::Take }, NOW);
     let released_at = NOW.plus_ms(86_400_000);

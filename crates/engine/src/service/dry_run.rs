@@ -91,7 +91,8 @@ impl DryRun {
     /// recorded the same way whether the engine runs it or it is forwarded.
     fn is_run_by_engine(&self, rules: &LockKeyRules, call: &SeenCall) -> bool {
         let Some(script) = rules.known_lock_scripts().parse_eval(args(&call.command)) else { return false };
-        let (name, token) = (script.set_nx_args.key, script.set_nx_args.value);
+        let name = script.set_nx_args.key;
+        let token = script.set_nx_args.value;
         let Some((rule, RuleEffect::Enforced)) = rules.find_effective(name, NO_USER) else { return false };
         let is_lock = self.service.write_observer().key_scope(rules, 0, name).is_lock_attempt(token, true, true);
         if is_lock && rule.detects {
@@ -114,7 +115,8 @@ impl DryRun {
 
     /// Whether this node, with all that it has detected, would restore the key `name` after `calls` have taken it again.
     pub fn would_restore<'a>(&mut self, name: &[u8], calls: impl IntoIterator<Item = &'a SeenCall>) -> bool {
-        let (service, key) = (self.service.clone(), LockKey::new(0, name));
+        let service = self.service.clone();
+        let key = LockKey::new(0, name);
         let leases = service.node.store.leases();
         self.recorder.record(leases, &key, &KeyContent::default(), Origin::Write);
         calls.into_iter().for_each(|call| self.run(call));

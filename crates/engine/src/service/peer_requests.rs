@@ -12,8 +12,10 @@ impl LockService {
     pub(super) fn on_peer_request(&self, request: RpcRequest, origin: &RpcOrigin<'_>) {
         use RpcRequest as R;
         let LockService { node, locks, recovery, libraries, inspection, peer_config, .. } = self;
-        let (driver, deadlocks) = (&locks.queues.queue_driver, &locks.queues.deadlocks);
-        let (waiters, history) = (&inspection.waiter_commands, &inspection.history_query);
+        let driver = &locks.queues.queue_driver;
+        let deadlocks = &locks.queues.deadlocks;
+        let waiters = &inspection.waiter_commands;
+        let history = &inspection.history_query;
         match request {
             R::ResignLeadership => origin.respond::<query::ResignLeadership>(locks.leadership.request_resignation()),
             R::SetConfig { pairs } => {

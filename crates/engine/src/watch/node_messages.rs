@@ -173,8 +173,8 @@ impl NodeMessenger {
 
     /// A recipient may have introduced itself while its introduction waited.
     fn take_introductions(&mut self) -> Vec<PeerIntroduction> {
-        let (mut introductions, roster) =
-            (self.introductions.take(self.node.clock.now()), self.node.membership.roster());
+        let mut introductions = self.introductions.take(self.node.clock.now());
+        let roster = self.node.membership.roster();
         introductions.iter_mut().for_each(|to| to.knows_recipient |= roster.has_met(&to.recipient, to.run_id));
         introductions
     }

@@ -57,7 +57,8 @@ impl EventLog {
             Event::CallEnded { call, outcome, is_answered, .. } => {
                 let may_wait = call.may_wait();
                 if let Some(key) = call.keys.first().filter(|_| may_wait || self.hub.has_consumers()) {
-                    let (elapsed_us, rule) = (at.micros_since(call.arrived_at), call.rule_pattern.as_deref());
+                    let elapsed_us = at.micros_since(call.arrived_at);
+                    let rule = call.rule_pattern.as_deref();
                     let subject = Subject::waiter(key, call.owner, is_answered.then_some(call.client));
                     self.write(LockEventKind::Ended { outcome, elapsed_us, may_wait, rule }, subject, at);
                 }

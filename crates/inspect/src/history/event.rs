@@ -115,7 +115,9 @@ pub struct HistoryEntry {
 impl HistoryEntry {
     /// An event whose owner, duration and client are unknown.
     pub fn new(kind: HistoryKind, at_us: u64, hold: Option<HoldId>, node: &Arc<str>) -> Self {
-        let (owner, client, node) = (Vec::new(), ClientLabel::default(), node.clone());
+        let owner = Vec::new();
+        let client = ClientLabel::default();
+        let node = node.clone();
         HistoryEntry { kind, at_us, owner, hold, elapsed_ms: None, client, node, other: None, lease_end_us: None }
     }
 }

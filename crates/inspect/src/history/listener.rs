@@ -37,7 +37,8 @@ impl HistoryLog {
             }
             Event::Overrun { key, owner, overrun } => {
                 let kind = if overrun.other.is_some() { HistoryKind::Overlap } else { HistoryKind::Overrun };
-                let (elapsed_us, client) = (Some(overrun.late_us), Some(&overrun.client.label));
+                let elapsed_us = Some(overrun.late_us);
+                let client = Some(&overrun.client.label);
                 self.record(key, &HistoryEvent { kind, at, owner, hold: overrun.hold, elapsed_us, client });
             }
             _ => {}

@@ -71,7 +71,8 @@ impl HolderQuery {
     }
 
     fn to_reading(&self) -> LockReading {
-        let (hold, left_ms) = (self.hold.map_or(0, |hold| hold.0), OrEmpty(self.left_ms));
+        let hold = self.hold.map_or(0, |hold| hold.0);
+        let left_ms = OrEmpty(self.left_ms);
         LockReading { key: self.key.clone(), hold, left_ms, is_unique: self.is_unique, node: self.node.clone() }
     }
 

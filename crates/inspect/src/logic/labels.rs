@@ -67,7 +67,9 @@ fn is_plain(label: &str) -> bool {
 
 /// Keeps the words that mean "lock", and the first other word if an ID follows it, as in `lock:orders:*`. Any other part becomes a `*`.
 pub(super) fn without_names(pattern: &[u8]) -> String {
-    let (mut label, mut rest, mut is_first) = (Vec::new(), pattern, true);
+    let mut label = Vec::new();
+    let mut rest = pattern;
+    let mut is_first = true;
     while !rest.is_empty() {
         let (part, after) = rest.split_at(rest.iter().position(is_separator).unwrap_or(rest.len()));
         let word_len = part.iter().take_while(|byte| byte.is_ascii_alphabetic()).count();

@@ -51,7 +51,9 @@ pub(super) fn shape_of(seed: u64, name: &[u8]) -> u64 {
         DIGIT => mix(before_word, b'0'),
         _ => mix(hash, classes & DIGIT),
     };
-    let (mut hash, mut before_word, mut classes) = (seed, seed, 0);
+    let mut hash = seed;
+    let mut before_word = seed;
+    let mut classes = 0;
     for &byte in name {
         match CLASS_OF_BYTE[usize::from(byte)] {
             0 => {

@@ -46,7 +46,8 @@ fn a_pattern_has_no_id_and_no_address_and_a_label_no_name() {
 
 #[test]
 fn a_family_gets_its_label_from_a_rule_or_with_its_third_key_and_no_counter_decreases() {
-    let (mut families, mut totals) = (Families::default(), LabelTotals::default());
+    let mut families = Families::default();
+    let mut totals = LabelTotals::default();
     let rule_of = |name: &[u8]| match name {
         b"deploy" => Some("deploy".into()),
         _ => name.starts_with(b"shop:cart:").then(|| "shop:cart:*".into()),
@@ -73,7 +74,8 @@ fn names_have_the_same_shape_only_if_they_have_the_same_pattern() {
 
 #[test]
 fn the_costliest_families_stay_apart_among_any_number_of_names() {
-    let (mut families, mut labels) = (Families::default(), LabelTotals::default());
+    let mut families = Families::default();
+    let mut labels = LabelTotals::default();
     let mut grant_names = |families: &mut Families, prefix: &str| {
         (0..10_000).for_each(|number| grant(families, &format!("{prefix}{}", word(number))));
         labels.update(families.take_samples(), |_| None).values().map(|counts| counts.grants).sum::<u64>()
@@ -95,7 +97,8 @@ fn the_costliest_families_stay_apart_among_any_number_of_names() {
 
 #[test]
 fn a_wide_detected_family_joins_names_and_leaves_families_with_ids_apart() {
-    let (mut families, detected_glob) = (Families::default(), |_: &LockKey| Some(b"app:*".to_vec()));
+    let mut families = Families::default();
+    let detected_glob = |_: &LockKey| Some(b"app:*".to_vec());
     ["app:ann", "app:bob", "app:mail:1", "app:sms:1"].iter().for_each(|name| grant(&mut families, name));
     let found = merge_families(families.totals(0, &detected_glob));
     assert_eq!(

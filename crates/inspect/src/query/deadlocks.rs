@@ -31,7 +31,8 @@ impl RecentDeadlocks {
     #[inline]
     pub fn on_event(&self, event: &Event<'_>) {
         if let Event::Deadlock { cycle, victim, policy } = *event {
-            let (at_ms, line) = (self.clock.steady_unix_ms(), cycle.describe(&victim.id));
+            let at_ms = self.clock.steady_unix_ms();
+            let line = cycle.describe(&victim.id);
             let mut entries = self.entries.lock();
             entries.truncate(HISTORY_MAX - 1);
             entries.push_front(PastDeadlock {

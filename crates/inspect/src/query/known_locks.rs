@@ -115,7 +115,8 @@ impl LockDirectory {
         let max = count + 1;
         let (mut answers, causes) = self.ask_peers(service, query::ListLockNames { db, cursor, max }).await;
         answers.push((self.node.membership.local_node().id.clone(), Some(self.local_page(db, cursor, max))));
-        let (mut names, mut gaps) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut gaps = Vec::new();
         for (node, locks) in answers {
             match locks {
                 Some(NodeLocks::Names(more)) => names.extend(more),

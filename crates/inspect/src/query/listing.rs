@@ -192,7 +192,8 @@ impl LockListing {
             if lists_contended {
                 let is_listed =
                     |key: &LockKey| args.skips_scan || self.detection_table.scope_of(key).has_library_locks();
-                let (is_match, mut seen) = (matcher(&args), FastSet::from_iter(listed.iter().map(|((key, _), _)| key)));
+                let is_match = matcher(&args);
+                let mut seen = FastSet::from_iter(listed.iter().map(|((key, _), _)| key));
                 let keys = waits.iter().flatten().chain(&queues.waiters_by_key).map(|(key, _)| key);
                 let keys = keys
                     .filter(|key| key.db == ctx.db && is_listed(key) && is_match(key) && seen.insert(*key))

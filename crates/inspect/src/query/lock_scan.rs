@@ -116,7 +116,8 @@ impl LockScanner {
                 self.node.store.read_locks(viewer.link, &request, vec![key]),
             )
         };
-        let (mut page, mut unread_count) = (LockScanPage { next_cursor, ..LockScanPage::default() }, 0);
+        let mut page = LockScanPage { next_cursor, ..LockScanPage::default() };
+        let mut unread_count = 0;
         for result in join_all(viewer.drop_denied(keys).await?.into_iter().map(read)).await {
             match result {
                 Err(error) if is_outage(&error) && viewer.link.is_cluster() => unread_count += 1,

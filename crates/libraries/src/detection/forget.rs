@@ -33,7 +33,8 @@ impl ForgetCommand<'_> {
         let now_s = clock.now_unix_ms() / 1000;
         self.forget(&family, now_s);
         self.rpc.query_all(query::ForgetFamily { glob: family.clone(), at_s: now_s }).await;
-        let (announced_count, deadline) = (table.store_announced(), clock.now().plus_ms(STORE_TIMEOUT_MS));
+        let announced_count = table.store_announced();
+        let deadline = clock.now().plus_ms(STORE_TIMEOUT_MS);
         // Shadow mode writes nothing.
         while settings.lock_keys.global_mode() == Mode::On && table.stored_count() < announced_count {
             if clock.now() >= deadline {

@@ -137,7 +137,8 @@ impl LearningCall<'_> {
 
     /// `holder` is recorded if no node has seen the token stored.
     fn on_token_used(&self, name_hash: u64, used: TokenUse, is_undetected: bool, holder: Option<TakeAttempt>) {
-        let (learner, key) = (self.learner, self.key.clone());
+        let learner = self.learner;
+        let key = self.key.clone();
         match learner.detect_by_token(&used, Some((self.client, self.sent_at))) {
             Some(true) => learner.fair_table.resample_script(name_hash),
             None if is_undetected && !learner.node.membership.is_alone() => {

@@ -30,7 +30,8 @@ pub async fn protect_unknown_holders(
     let protect = async |key: &LockKey| {
         let service = router.service_caller(key.db);
         let Ok(Some(held)) = store.read_holder(&service, key, true).await else { return };
-        let (scope, value) = (table.scope_of(key), &*held.value);
+        let scope = table.scope_of(key);
+        let value = &*held.value;
         let is_of_library = LockValue::parse(value).is_none() && !is_group_marker(value);
         let is_lock = scope.is_declared() || (is_token(value) && scope.is_lock_attempt(value, true, false));
         if is_of_library && is_lock && !is_holder_known(key, &held).await {

@@ -47,7 +47,8 @@ impl QueueTurn<'_> {
     pub async fn take(&self, further_keys: &[LockKey]) -> bool {
         let Attempt { fair, key: first_key, token, client, .. } = *self.attempt;
         let mut rest = Vec::from_iter(std::iter::once(first_key).chain(further_keys));
-        let (mut taken, mut may_run) = (Vec::new(), true);
+        let mut taken = Vec::new();
+        let mut may_run = true;
         let arrived_at = fair.node.clock.now();
         // The other keys can get waiters while the call waits for one.
         while let Some(key) = self.find_awaited(&rest).await {

@@ -16,7 +16,8 @@ pub(super) fn choose_evidence(
     own: &OwnHold,
     key_use: &KeyUse,
 ) -> Option<HoldEvidence> {
-    let (targets, rules) = (context.targets, context.source.rules());
+    let targets = context.targets;
+    let rules = context.source.rules();
     if !targets.node.store.leases().is_recording() {
         return None;
     }

@@ -352,8 +352,9 @@ impl SentWrite {
                 interests.targets.recovery_peers.check_all_locks().await;
             }
             let Some(db) = write.keys.first().map(|key| key.key.db) else { return true };
-            let (write, store, service) =
-                (Rc::new(write), interests.targets.node.store.recovery_store(), router.service_caller(db));
+            let write = Rc::new(write);
+            let store = interests.targets.node.store.recovery_store();
+            let service = router.service_caller(db);
             let effects = match may_only_read {
                 true => store.read_after_with(&service, &router.service_reader(db), &write, before).await,
                 false => store.read_after(&service, write.clone(), before).await,
@@ -462,7 +463,9 @@ impl Interests {
     }
 
     fn report_foreign_release(&self, (key, scope): (&LockKey, KeyScope), token: &Arc<[u8]>, sent_at: MonotonicTime) {
-        let (key, value, client) = (token_hold_key(key, token), Some(token.clone()), self.client.clone());
+        let key = token_hold_key(key, token);
+        let value = Some(token.clone());
+        let client = self.client.clone();
         self.targets.deletions.report(Deletion { key, value, client, sent_at }, scope, None);
     }
 
@@ -493,7 +496,8 @@ impl Interests {
     /// Notes how a lock script has stored its token: in a string or not, and whether in all its keys.
     fn learn_from_attempt(&self, effects: &[WriteEffect]) {
         let Some((index, attempt)) = self.keys.first().and_then(|first| first.attempt.as_ref()) else { return };
-        let (table, script) = (self.targets.fair.table(), &attempt.script);
+        let table = self.targets.fair.table();
+        let script = &attempt.script;
         let taken = |effect: &WriteEffect| {
             effect.after.as_ref().filter(|after| after.has_token(*index)).map(|after| after.kind)
         };

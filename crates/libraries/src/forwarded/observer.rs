@@ -104,7 +104,9 @@ impl WriteObserver {
                 false => WritePlan::Forward,
             };
         }
-        let (targets, membership, recovery) = (&*self.targets, &*self.membership, &*self.recovery);
+        let targets = &*self.targets;
+        let membership = &*self.membership;
+        let recovery = &*self.recovery;
         let context = WriteContext { targets, membership, recovery, source, db, command };
         let classifier = Classifier::new(context, recognize_known_script(context));
         let mut keys = Vec::new();

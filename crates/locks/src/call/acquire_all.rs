@@ -394,7 +394,8 @@ impl AcquireAllAttempts {
         let priority = self.args.priority.unwrap_or_default();
         let lease_ms = self.lease_ms;
         let now_ms = self.acquirer.node.clock.steady_unix_ms();
-        let (holds, now) = (self.acquirer.holds.table(), self.acquirer.node.clock.now());
+        let holds = self.acquirer.holds.table();
+        let now = self.acquirer.node.clock.now();
         let current_holds = &Vec::from_iter(self.keys.iter().filter_map(|key| Some((key, holds.fence(key, now)?))));
         let attempt = AcquireAllAttempt { owner, call_id, priority, lease_ms, now_ms, current_holds };
         let mut result = self.acquire_in_key_order(&caller, &attempt).await;

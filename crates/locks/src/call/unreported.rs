@@ -93,7 +93,8 @@ mod tests {
 
     /// A new grant with the value `first`, and a repeat that has overwritten `replaced` with `second`.
     fn two_calls(replaced: &str) -> (UnreportedGrants, LockKey, bool) {
-        let (grants, key) = (UnreportedGrants::default(), LockKey::new(0, b"k"));
+        let grants = UnreportedGrants::default();
+        let key = LockKey::new(0, b"k");
         assert!(grants.register(&key, &grant("first"), GrantOrigin::New));
         let is_unreported = grants.register(&key, &grant("second"), GrantOrigin::Repeat(Some(replaced.as_bytes())));
         (grants, key, is_unreported)

@@ -162,7 +162,8 @@ impl DeadNodeCleanup {
     ) -> Result<u64, StoreError> {
         let Some(name) = self.node.store.key_layout().lock_name_of_queue(queue) else { return Ok(0) };
         let key = LockKey::new(db, name);
-        let (mut stale, mut is_unanswered) = (Vec::new(), false);
+        let mut stale = Vec::new();
+        let mut is_unanswered = false;
         for (node, registration) in self.node.store.coordination_store().read_registered_waiters(service, queue).await?
         {
             let is_stale = if *node == *self.node.membership.local_node().id.as_bytes() {

@@ -57,7 +57,8 @@ impl WaitReports {
     }
 
     pub fn push(&self, report: impl FnOnce() -> WaitReport) {
-        let (report, mut queue) = (report(), self.queue.lock());
+        let report = report();
+        let mut queue = self.queue.lock();
         if queue.bytes + report.size_bytes() <= QUEUED_BYTES_MAX {
             queue.bytes += report.size_bytes();
             queue.reports.push(report);

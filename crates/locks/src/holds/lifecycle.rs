@@ -130,7 +130,8 @@ impl Holds {
     #[inline]
     fn remember(&self, key: &LockKey, granted: &Granted<'_>, at: MonotonicTime) -> bool {
         let Granted { kind, client, lease_ms, tracks_connection, .. } = *granted;
-        let (id, is_repeat) = (kind.id(), matches!(kind, GrantKind::Acquire { is_new: false, .. }));
+        let id = kind.id();
+        let is_repeat = matches!(kind, GrantKind::Acquire { is_new: false, .. });
         let hold =
             NewHold { id, client, tracks_connection, lease_ms, family: self.stream.family_of(&key.lock()), is_repeat };
         let is_new = self.table.record_grant(key, hold, at);
@@ -339,9 +340,12 @@ impl Holds {
     /// the owner of a `LOCK.*` call.
     #[cold]
     pub fn report_missing_hold(&self, key: &LockKey, (owner, is_token): (&[u8], bool), client: &EventClient) {
-        let (has_lapsed_here, at) = (self.take_lapsed(key, owner, is_token), self.clock.now());
+        let has_lapsed_here = self.take_lapsed(key, owner, is_token);
+        let at = self.clock.now();
         if has_lapsed_here || self.late_calls.may_ask_peers(at) {
-            let (key, owner, client) = (key.clone(), owner.into(), client.clone());
+            let key = key.clone();
+            let owner = owner.into();
+            let client = client.clone();
             self.late_calls.push(LateCall { key, owner, is_token, client, at, has_lapsed_here });
         }
     }

@@ -34,7 +34,9 @@ impl HoldNotices {
 
     /// All notices in their order, divided into messages.
     pub fn take(&self, now: MonotonicTime) -> Vec<Vec<HoldNotice>> {
-        let (mut messages, mut message, mut message_bytes) = (Vec::new(), Vec::new(), 0);
+        let mut messages = Vec::new();
+        let mut message = Vec::new();
+        let mut message_bytes = 0;
         let changes = std::mem::take(&mut *self.0.lock()).changes;
         for (key, ForeignChange { id, at, effect }) in changes {
             if message_bytes >= MESSAGE_BYTES_MAX {
@@ -46,7 +48,8 @@ impl HoldNotices {
                 ForeignEffect::Extended { lease_ms } => (Some(lease_ms), false),
                 ForeignEffect::Ended { is_counted } => (None, is_counted),
             };
-            let (hold, ago_us) = (id.map_or(0, |id| id.0), now.micros_since(at));
+            let hold = id.map_or(0, |id| id.0);
+            let ago_us = now.micros_since(at);
             message.push(HoldNotice { key, hold, ago_us, lease_ms: OrEmpty(lease_ms), is_counted });
         }
         messages.extend((!message.is_empty()).then_some(message));

@@ -511,7 +511,8 @@ mod tests {
 
     #[test]
     fn a_set_nx_keeps_its_connection_if_another_grant_is_recorded_within_its_lease() {
-        let (key, now) = (LockKey::new(0, b"k"), MonotonicTime::default());
+        let key = LockKey::new(0, b"k");
+        let now = MonotonicTime::default();
         for (delay_ms, expected) in [(5, Some(20)), (1000, None)] {
             let table = HoldTable::default();
             record(&table, &key, HoldId::from_set_nx_value(b"v"), Some(20), Some(1000), now);
@@ -550,7 +551,8 @@ mod tests {
     #[test]
     fn a_hold_is_unreleased_once_unless_some_node_has_ended_it() {
         use ForeignEffect::{Ended, Extended};
-        let (key, at) = (LockKey::new(0, b"k"), |ms: u64| MonotonicTime::default().plus_ms(ms));
+        let key = LockKey::new(0, b"k");
+        let at = |ms: u64| MonotonicTime::default().plus_ms(ms);
         for (effects, expected) in [
             (&[][..], &[(100, true)][..]),
             (&[Extended { lease_ms: 5000 }], &[(5050, true)]),

@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn a_key_is_announced_once_and_until_it_has_had_no_queue_for_a_while() {
-        let (keys, key) = (AwaitedKeys::default(), LockKey::new(0, b"k"));
+        let keys = AwaitedKeys::default();
+        let key = LockKey::new(0, b"k");
         let is_announced = |queued, ms| keys.announce(queued, MonotonicTime(0).plus_ms(ms)).may_contain(&key);
         let is_requested = || keys.key_added.notified().now_or_never().is_some();
         keys.add(&key);

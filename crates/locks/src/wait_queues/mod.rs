@@ -474,7 +474,8 @@ impl WaitQueues {
 
     /// The number of waiters, and the longest wait of any queue's first waiter, in ms. Standbys count in neither.
     pub fn count_waits(&self, now: MonotonicTime) -> (u64, u64) {
-        let (mut count, mut longest_ms) = (0, 0);
+        let mut count = 0;
+        let mut longest_ms = 0;
         self.for_each_queue(&mut |_, queue| {
             let mut waits_ms = queue.counted_waits_ms(now);
             if let Some(first_ms) = waits_ms.next() {

@@ -75,7 +75,8 @@ mod tests {
     #[test]
     fn the_first_introduction_is_due_at_once_and_later_ones_share_few_messages() {
         for gap_ms in [0, 1, 10, 40] {
-            let (mut pending, mut sent) = (PendingIntroductions::default(), Vec::new());
+            let mut pending = PendingIntroductions::default();
+            let mut sent = Vec::new();
             for ms in 0..3000 {
                 (0..48).filter(|node| node * gap_ms == ms).for_each(|node| pending.add(introduction(node, 1)));
                 if pending.due_at().is_some_and(|due_at| due_at <= at(ms)) {

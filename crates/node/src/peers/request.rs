@@ -69,7 +69,8 @@ macro_rules! requests {
         impl RpcRequest {
             /// The method, the key if there is one, and the arguments.
             pub(super) fn to_wire(&self) -> (&'static str, Option<LockKey>, RpcArgs) {
-                let (mut key, mut args) = (None, RpcArgs::new());
+                let mut key = None;
+let mut args = RpcArgs::new();
                 let method = match self {
                     $(RpcRequest::$variant $({ $($subject,)? $($field),* })? => {
                         $($(key = Some(Subject::to_key($subject));)? $(Field::encode($field, &mut args);)*)?
@@ -383,9 +384,12 @@ impl Field for LeaseCopy {
     }
 
     fn decode(args: &mut Args<'_>) -> Option<Self> {
-        let (key, number, position) = (Field::decode(args)?, Field::decode(args)?, parse_number(args.next()?)?);
-        let (released_fence, value, OrEmpty(left_ms)) =
-            (Field::decode(args)?, Field::decode(args)?, Field::decode(args)?);
+        let key = Field::decode(args)?;
+        let number = Field::decode(args)?;
+        let position = parse_number(args.next()?)?;
+        let released_fence = Field::decode(args)?;
+        let value = Field::decode(args)?;
+        let OrEmpty(left_ms) = Field::decode(args)?;
         Some(LeaseCopy { key, number, position, released_fence, value, left_ms })
     }
 }

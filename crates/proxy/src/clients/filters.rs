@@ -96,7 +96,8 @@ fn matches_filter(client: &ClientListEntry, name: &str, value: &[u8]) -> bool {
         "id" => number() == Some(client_info.id),
         "type" => {
             let flags = client.flags();
-            let (is_replica, is_subscriber) = (flags.contains(&b'S'), flags.contains(&b'P'));
+            let is_replica = flags.contains(&b'S');
+            let is_subscriber = flags.contains(&b'P');
             match value.to_ascii_lowercase().as_slice() {
                 b"normal" => !is_replica && !is_subscriber,
                 b"pubsub" => !is_replica && is_subscriber,

@@ -137,7 +137,8 @@ fn split_client_fields(line: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let mut rest = line;
     std::iter::from_fn(move || {
         let equals = memchr::memchr(b'=', rest)?;
-        let (name, remainder) = (&rest[..equals], &rest[equals + 1..]);
+        let name = &rest[..equals];
+        let remainder = &rest[equals + 1..];
         // A value may contain spaces, so it ends at the last space before the next `=`.
         let end = memchr::memchr(b'=', remainder).and_then(|next| memchr::memrchr(b' ', &remainder[..next]));
         let value = &remainder[..end.unwrap_or(remainder.len())];
@@ -217,7 +218,8 @@ fn sort_client_flags(flags: Vec<u8>) -> Vec<u8> {
 
 /// Builds a client's `CLIENT LIST` flags from the state that Lockgate tracks, without asking the upstream.
 fn client_list_flags(client_info: &ClientInfo) -> Vec<u8> {
-    let (status, is_on) = (&client_info.status, |flag: &AtomicBool| flag.load(Ordering::Relaxed));
+    let status = &client_info.status;
+    let is_on = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
     // After these commands the connection carries a replication stream.
     let is_replica = [&b"sync"[..], b"psync", b"replconf"].contains(&client_info.last_command().as_slice());
     let all = [

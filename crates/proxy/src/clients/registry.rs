@@ -49,7 +49,8 @@ pub struct ClientRegistry {
 impl ClientRegistry {
     /// Allows `max_clients` connections in total and `max_per_address` from one address. A `max_per_address` of 0 means no limit.
     pub fn new(max_clients: usize, max_per_address: usize) -> Arc<ClientRegistry> {
-        let (next_id, max_clients) = (AtomicU64::new(1), AtomicUsize::new(max_clients));
+        let next_id = AtomicU64::new(1);
+        let max_clients = AtomicUsize::new(max_clients);
         Arc::new(ClientRegistry { next_id, max_clients, max_per_address, ..ClientRegistry::default() })
     }
 
@@ -142,8 +143,8 @@ impl ClientRegistry {
     /// Disconnects the clients that authenticated with `credentials` before `refused_at`, when the upstream rejected those credentials.
     /// Other clients of the same user stay connected, because they may use a newer password.
     pub fn disconnect_revoked(&self, credentials: &Credentials, refused_at: Instant) {
-        let (credentials_hash, user) =
-            (self.hash_credentials(credentials), credentials.user_or_default().escape_ascii());
+        let credentials_hash = self.hash_credentials(credentials);
+        let user = credentials.user_or_default().escape_ascii();
         let is_match = |auth: AuthRecord| auth.credentials_hash == credentials_hash && auth.accepted_at <= refused_at;
         let matching = self.all_clients().into_iter().filter(|client| client.profile().auth.is_some_and(is_match));
         let closed = matching.inspect(|client| client.send_control_request(ControlRequest::Kill)).count();

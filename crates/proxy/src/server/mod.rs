@@ -96,7 +96,8 @@ pub fn start_proxy(
             .map_err(|source| ListenError::Failed { address: config.listen.to_string(), source })?;
     }
     let BoundSockets { address, sockets, unix_socket_path } = bound;
-    let (mut tls_sockets, mut locks) = (Vec::new(), lock_settings(&config, &address));
+    let mut tls_sockets = Vec::new();
+    let mut locks = lock_settings(&config, &address);
     if let Some((tls, tls_address)) = tls.as_ref().zip(config.listen_tls.as_ref()) {
         let bound = bind(tls_address, worker_count, &mut inheritance.sockets)?;
         tls_sockets = bound.sockets;
@@ -107,7 +108,8 @@ pub fn start_proxy(
         live.on_change(move |_| tls_to_reload.reload_if_changed());
         spawn_reload_thread(tls)?;
     }
-    let (mut listener_fds, mut worker_sockets) = (Vec::new(), Vec::new());
+    let mut listener_fds = Vec::new();
+    let mut worker_sockets = Vec::new();
     worker_sockets.resize_with(worker_count, Vec::new);
     for (sockets, is_tls) in [(sockets, false), (tls_sockets, true)] {
         for (number, socket) in sockets.into_iter().enumerate() {

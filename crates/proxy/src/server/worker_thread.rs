@@ -170,7 +170,8 @@ async fn accept_connections(
 
 /// Starts two background tasks: one closes idle clients, and one refreshes the node list reported to Redis Cluster clients.
 fn spawn_client_housekeeping(shared: &SharedState) {
-    let (registry, idle_timeout) = (shared.registry.clone(), shared.idle_timeout);
+    let registry = shared.registry.clone();
+    let idle_timeout = shared.idle_timeout;
     if !idle_timeout.is_zero() {
         spawn_restart_on_panic("closing idle clients", async move || {
             loop {
@@ -214,7 +215,9 @@ fn spawn_directory_follower(shared: Arc<SharedState>) {
 /// Starts the background tasks that check the masters' health, post events to the webhook and follow failovers.
 fn spawn_upstream_monitors(shared: &Arc<SharedState>, router: &Rc<Router>) {
     if router.is_quorum() {
-        let (state, db, caller) = (shared.clone(), router.url_db(), router.service_caller(router.url_db()));
+        let state = shared.clone();
+        let db = router.url_db();
+        let caller = router.service_caller(router.url_db());
         let endpoints = std::iter::once(shared.topology.endpoint()).chain(shared.topology.other_masters());
         let addresses: Vec<String> = endpoints.map(|endpoint| endpoint.address.to_string()).collect();
         spawn_restart_on_panic("checking the quorum's votes", async move || {
@@ -222,7 +225,8 @@ fn spawn_upstream_monitors(shared: &Arc<SharedState>, router: &Rc<Router>) {
             health.run_quorum_vote_checks(caller.quorum_callers().unwrap_or_default(), &addresses, db).await;
         });
     }
-    let (lock_service, own_router) = (shared.lock_service.clone(), router.clone());
+    let lock_service = shared.lock_service.clone();
+    let own_router = router.clone();
     spawn_restart_on_panic("testing permissions", async move || {
         lock_service.upstream_health().run_permission_checks(&own_router).await;
     });

@@ -150,7 +150,8 @@ impl Session {
         if conn.dedicated().is_some_and(|dedicated| dedicated.reader.invalidations.is_hiding()) {
             Box::pin(self.locks.stop_hiding_invalidations(conn, None)).await?;
         }
-        let (has_command, entered) = (pause.has_command(), conn.client.output.entered_commands());
+        let has_command = pause.has_command();
+        let entered = conn.client.output.entered_commands();
         let outcome = match pause {
             Interruption::HiddenWritesAnswered => Ok(()),
             Interruption::ObservedPipeline(pipeline) => return Box::pin(pipeline.run(conn)).await,

@@ -128,7 +128,8 @@ async fn route_serial_command(
     frame: &AuthorizedFrame,
     plan: Option<WritePlan>,
 ) -> SerialResult {
-    let (name, upstream) = (&command[frame.name_range.clone()], conn.worker().links().upstream_info());
+    let name = &command[frame.name_range.clone()];
+    let upstream = conn.worker().links().upstream_info();
     if conn.worker().shared.unsent_subscriptions.must_wait(command) {
         conn.while_connected(Box::pin(conn.worker().shared.unsent_subscriptions.wait_for_earlier(command))).await?;
     }
@@ -171,7 +172,8 @@ async fn route_serial_command(
     if conn.dedicated().is_some_and(|dedicated| dedicated.is_observed_exec(name)) {
         return Box::pin(exec_observed(conn, locks, serial)).await;
     }
-    let (worker, caller) = (conn.worker().clone(), (conn.info().id, conn.key().db));
+    let worker = conn.worker().clone();
+    let caller = (conn.info().id, conn.key().db);
     // Shadow mode observes replies only on shared links.
     let send = &mut |ticket: Ticket<'_>| match &set_nx {
         Some(found) if found.is_shadow_mode => {
@@ -303,7 +305,8 @@ async fn forward(
     SerialCommand { bytes: command, frame, filter, kind }: SerialCommand<'_>,
     send: &mut SendCommand<'_>,
 ) -> SerialResult {
-    let (name, table) = (&command[frame.name_range.clone()], &filter.upstream().table);
+    let name = &command[frame.name_range.clone()];
+    let table = &filter.upstream().table;
     if (reveals_server_addresses(name) && Box::pin(handle_address_command(conn, name, command)).await?)
         || (filter.is_quorum() && Box::pin(route_quorum_command(conn, locks, filter, command)).await?)
         || (conn.dedicated().is_some() && Box::pin(forward_serially_on_dedicated(conn, command, frame)).await?)

@@ -84,7 +84,8 @@ impl AclAccounts {
         if !acl.has_users() {
             return None;
         }
-        let (catalog, dialect) = (Arc::new(Catalog::builtin()), Dialect::NEWEST);
+        let catalog = Arc::new(Catalog::builtin());
+        let dialect = Dialect::NEWEST;
         let source_name = acl.file.as_ref().map_or_else(|| "acl.users".to_owned(), |path| path.display().to_string());
         let read = match &acl.file {
             Some(path) => read_normalized_acl(path).map_err(|error| error.to_string()),
@@ -96,7 +97,8 @@ impl AclAccounts {
             tracing::error!("could not load the users; rejecting all clients: {why}");
             (load(b"user default off").unwrap_or_else(|_| Users::empty(catalog.clone(), dialect)), None)
         });
-        let (acl_log, users_setting_text) = (AclLog::new(acl.log_max), acl.users.text());
+        let acl_log = AclLog::new(acl.log_max);
+        let users_setting_text = acl.users.text();
         let state = AclAccountsState { users: Arc::new(users), acl_log, source_text, users_setting_text };
         Some(Arc::new(AclAccounts {
             state: Mutex::new(state),

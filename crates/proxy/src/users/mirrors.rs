@@ -157,8 +157,8 @@ mod tests {
 
     #[test]
     fn unused_outdated_mirrors_are_deleted() {
-        let (outdated, before) =
-            (StaleUpstreamUsers::default(), "user app on nopass ~a +eval\nuser b on nopass ~b +eval");
+        let outdated = StaleUpstreamUsers::default();
+        let before = "user app on nopass ~a +eval\nuser b on nopass ~b +eval";
         outdated.record_acl_change(&users(before), &users("user app on nopass ~c +eval"));
         let parse_args = |command: Vec<u8>| args(&command).map(<[u8]>::to_vec).collect::<Vec<_>>();
         let deleted = outdated.take_deluser_for_deleted().map(parse_args).expect("b was deleted");

@@ -162,7 +162,8 @@ mod tests {
 
     #[test]
     fn each_further_wrong_password_makes_the_next_one_wait_longer_up_to_a_bound() {
-        let (throttle, mut now) = (AuthThrottle::new(2000 * MS), Instant::now());
+        let throttle = AuthThrottle::new(2000 * MS);
+        let mut now = Instant::now();
         let waits: Vec<u128> = (0..14).map(|_| fail_attempt(&throttle, &mut now).as_millis()).collect();
         assert_eq!(waits, [0, 0, 0, 0, 50, 100, 200, 400, 800, 1600, 2000, 2000, 2000, 2000]);
         let other_ip = Some("192.0.2.1".parse().expect("an address"));
@@ -172,7 +173,8 @@ mod tests {
             "other addresses are not delayed"
         );
         assert_eq!(throttle.schedule_auth_attempt(None, now), Ok(Duration::ZERO), "unix sockets are not delayed");
-        let (disabled, local) = (AuthThrottle::new(Duration::ZERO), Some(std::net::Ipv4Addr::LOCALHOST.into()));
+        let disabled = AuthThrottle::new(Duration::ZERO);
+        let local = Some(std::net::Ipv4Addr::LOCALHOST.into());
         for _ in 0..20 {
             assert_eq!(fail_attempt(&disabled, &mut now), Duration::ZERO, "throttling is disabled");
             throttle.record_failure(local, now);
@@ -182,7 +184,8 @@ mod tests {
 
     #[test]
     fn parallel_attempts_share_one_delay_queue() {
-        let (throttle, mut now) = (AuthThrottle::new(2000 * MS), Instant::now());
+        let throttle = AuthThrottle::new(2000 * MS);
+        let mut now = Instant::now();
         for _ in 0..20 {
             fail_attempt(&throttle, &mut now);
         }
@@ -198,7 +201,8 @@ mod tests {
 
     #[test]
     fn failures_decay_over_time() {
-        let (throttle, mut now) = (AuthThrottle::new(2000 * MS), Instant::now());
+        let throttle = AuthThrottle::new(2000 * MS);
+        let mut now = Instant::now();
         for _ in 0..40 {
             fail_attempt(&throttle, &mut now);
         }
@@ -221,7 +225,8 @@ mod tests {
 
     #[test]
     fn tracked_addresses_are_bounded() {
-        let (throttle, now) = (AuthThrottle::new(2000 * MS), Instant::now());
+        let throttle = AuthThrottle::new(2000 * MS);
+        let now = Instant::now();
         for number in 0..u32::try_from(THROTTLED_ADDRESSES_MAX + 10).expect("small") {
             throttle.record_failure(Some(IpAddr::V4(number.into())), now + MS * number);
         }

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn a_node_is_late_for_a_slot_until_it_has_taken_part_in_a_round_for_it() {
-        let (mut nodes, round) = (MissedNodes::default(), MissedRound { first_fence: 7, at_s: 1 });
+        let mut nodes = MissedNodes::default();
+        let round = MissedRound { first_fence: 7, at_s: 1 };
         let [first, second, both] = [&[1][..], &[2], &[1, 2]].map(|slots| slots.iter().copied().collect::<SlotSet>());
         nodes.record_silence("b:1", &both, round, MonotonicTime(5));
         assert_eq!(nodes.silent_at("b:1"), Some(MonotonicTime(5)));

@@ -72,11 +72,13 @@ impl Copier<'_> {
     }
 
     fn update_recipients(&self) {
-        let (roster, mut recipients) = (self.recovery.node.membership.roster(), self.recipients.borrow_mut());
+        let roster = self.recovery.node.membership.roster();
+        let mut recipients = self.recipients.borrow_mut();
         let mut earlier = std::mem::take(&mut *recipients);
         let mut has_new_peer = false;
         for (id, peer) in roster.recovery_peers().filter(|(_, peer)| peer.is_compatible) {
-            let (arrival, connections) = (peer.arrival, [peer.subscription_id, roster.subscription_id()]);
+            let arrival = peer.arrival;
+            let connections = [peer.subscription_id, roster.subscription_id()];
             let known = earlier.remove(id).filter(|known| known.arrival == arrival);
             has_new_peer |= known.is_none();
             let new = Recipient { arrival, connections, is_awaited: true, has_all: false, is_catching_up: false };
@@ -134,7 +136,8 @@ impl Copier<'_> {
 
     /// The oldest node also passes on its copies, whose nodes may be gone.
     fn long_leases_for(&self, recipient: &str) -> Vec<LeaseCopy> {
-        let (leases, roster) = (&self.recovery.leases, self.recovery.node.membership.roster());
+        let leases = &self.recovery.leases;
+        let roster = self.recovery.node.membership.roster();
         let is_oldest = roster.recovery_peers().all(|(id, _)| **id == *recipient || roster.started_after_this_node(id));
         drop(roster);
         let mut copies = Vec::new();
@@ -149,7 +152,8 @@ impl Copier<'_> {
         let leases = &self.recovery.leases;
         loop {
             let _ = tokio::time::timeout(INTERVAL, leases.copies().batch_requested.notified()).await;
-            let (number, mut copies) = (leases.copies().begin_batch(), Vec::new());
+            let number = leases.copies().begin_batch();
+            let mut copies = Vec::new();
             let now = leases.now();
             match self.recipients.borrow().is_empty() {
                 true => leases.ledgers().iter().for_each(|ledger| ledger.lock().discard_queued_copies()),
@@ -193,7 +197,8 @@ impl Copier<'_> {
 fn into_messages(copies: Vec<LeaseCopy>) -> impl Iterator<Item = Vec<LeaseCopy>> {
     let mut copies = copies.into_iter().peekable();
     std::iter::from_fn(move || {
-        let (mut message, mut bytes) = (Vec::new(), 0);
+        let mut message = Vec::new();
+        let mut bytes = 0;
         while let Some(copy) = copies.next_if(|_| bytes < MESSAGE_BYTES_MAX) {
             bytes += copy.key.name.len() + copy.value.len() + COPY_OVERHEAD_BYTES;
             message.push(copy);
@@ -208,7 +213,9 @@ impl RecoveryPeers {
         if !self.recovers_with(origin.sender_id) {
             return;
         }
-        let (node, sender, request_id) = (self.node.clone(), origin.sender_id.to_owned(), origin.request_id);
+        let node = self.node.clone();
+        let sender = origin.sender_id.to_owned();
+        let request_id = origin.request_id;
         let respond = move |is_kept: bool| {
             if is_awaited {
                 node.rpc.respond::<query::CopyLeases>(&sender, request_id, &is_kept);
@@ -220,7 +227,8 @@ impl RecoveryPeers {
         if !copies.is_empty() {
             self.on_lease_keeper(origin.sender_id);
         }
-        let (store, router): (_, Rc<Router>) = (self.node.store.clone(), origin.router.clone());
+        let store = self.node.store.clone();
+        let router: Rc<Router> = origin.router.clone();
         tokio::task::spawn_local(async move {
             let store = store.recovery_store();
             let kept = store.keep_copies(&copies, |db| router.service_caller(db));

@@ -92,7 +92,8 @@ impl RecoveryContext {
     /// `LOCK.ENDGUARD`. Returns whether there was a guard, when the masters and the other nodes have learned of its end.
     pub async fn end_guards(&self) -> bool {
         let Some(gate) = self.grant_gate.as_deref() else { return false };
-        let (had_guard, ended_at) = (gate.update(|state| state.end_guards()) > 0, gate.now());
+        let had_guard = gate.update(|state| state.end_guards()) > 0;
+        let ended_at = gate.now();
         gate.update_requests.send_replace(());
         let written = async {
             while self.registrars.state.lock().readings.values().any(|(read_at, _)| *read_at <= ended_at) {

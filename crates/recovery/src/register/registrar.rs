@@ -82,7 +82,8 @@ pub async fn keep_registered(recovery: &RecoveryContext, router: &Rc<Router>, ep
 
 impl Drop for Registrar<'_> {
     fn drop(&mut self) {
-        let (registrars, address) = (&self.recovery.registrars, self.epoch.address.to_string());
+        let registrars = &self.recovery.registrars;
+        let address = self.epoch.address.to_string();
         self.gate.update(|state| state.unregister(self.id));
         registrars.record_register_read(&address, None, (self.gate, &self.recovery.node.rpc));
         self.recovery.state.guard.set_registration_error(address, None);
@@ -93,7 +94,8 @@ impl Registrar<'_> {
     async fn run(&mut self) {
         let mut requests = self.gate.update_requests.subscribe();
         let interval = Duration::from_millis(self.gate.read(|state| state.refresh_interval_ms()));
-        let (mut is_requested, mut pause) = (true, PAUSE_MIN);
+        let mut is_requested = true;
+        let mut pause = PAUSE_MIN;
         loop {
             let next = match master_at(self.router, &self.epoch.address).filter(|_| self.epoch.is_open()) {
                 Some(master) if self.cannot_see_failovers() => {
@@ -130,7 +132,8 @@ impl Registrar<'_> {
 
     /// While no node has a bound, nothing is sent unless the master's slots change.
     fn is_update_due(&mut self, master: &LockMaster) -> bool {
-        let (recovery, id) = (self.recovery, self.id);
+        let recovery = self.recovery;
+        let id = self.id;
         let is_due = self.gate.update(|state| {
             state.on_tick(recovery);
             state.is_watched(id) || !state.plan(id, &self.facts, recovery).edits.is_empty()
@@ -142,7 +145,8 @@ impl Registrar<'_> {
 
     /// The master cannot keep a register at present. By default this node grants all the same, and `failover.strict` reports `error`.
     fn do_without(&self, master: &LockMaster, error: Option<RegistrationError>) -> NextUpdate {
-        let (recovery, address) = (self.recovery, self.epoch.address.to_string());
+        let recovery = self.recovery;
+        let address = self.epoch.address.to_string();
         if !recovery.node.settings.is_strict() {
             self.gate.update(|state| {
                 state.on_tick(recovery);
@@ -187,7 +191,10 @@ impl Registrar<'_> {
     }
 
     async fn update(&mut self, master: &LockMaster) -> Result<NextUpdate, StoreError> {
-        let (recovery, gate, id, roster_slot) = (self.recovery, self.gate, self.id, master.keys.steady_slot());
+        let recovery = self.recovery;
+        let gate = self.gate;
+        let id = self.id;
+        let roster_slot = master.keys.steady_slot();
         let connection = match self.connection.take().filter(|(_, slot)| *slot == roster_slot) {
             Some((connection, _)) => connection,
             None => self.connect(master).await?,
@@ -214,8 +221,10 @@ impl Registrar<'_> {
         });
         // A full master still extends leases.
         let reply = connection.update_roster(&plan.edits, DigestsChange::NoneIgnoringMaxmemory).await?;
-        let (is_applied, sent_at) = (reply.0, reply.2.sent_at);
-        let (concerns_peers, departure) = (plan.concerns_peers && is_applied, plan.departure.filter(|_| is_applied));
+        let is_applied = reply.0;
+        let sent_at = reply.2.sent_at;
+        let concerns_peers = plan.concerns_peers && is_applied;
+        let departure = plan.departure.filter(|_| is_applied);
         gate.update(|state| {
             state.set_exempt(id, None);
             state.on_reply(id, plan, reply, facts, recovery);

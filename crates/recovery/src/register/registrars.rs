@@ -53,7 +53,8 @@ impl Registrars {
         entry: Option<(String, u16)>,
         asked_at: MonotonicTime,
     ) {
-        let (id, request_id) = (origin.sender_id.to_owned(), origin.request_id);
+        let id = origin.sender_id.to_owned();
+        let request_id = origin.request_id;
         let response = origin.router.cluster_state().map(|cluster| suspect_slots(&cluster));
         let waiting_peers = &mut self.state.lock().waiting_peers;
         if waiting_peers.len() == WAITING_PEERS_MAX {

@@ -60,7 +60,8 @@ impl RecoveryContext {
     /// With a `slot`, the sender is about to grant, so this node takes part in recoveries from now on, although it may have no lock.
     pub fn on_register_changed(&self, wants_response: bool, slot: Option<u16>, origin: &RpcOrigin<'_>) {
         let leases = &self.leases;
-        let (gate, name) = (self.grant_gate.as_deref(), self.peers.name_of(origin.sender_id));
+        let gate = self.grant_gate.as_deref();
+        let name = self.peers.name_of(origin.sender_id);
         if slot.is_some() && !self.peers.recovers_with(origin.sender_id) {
             return;
         }

@@ -73,7 +73,8 @@ impl GuardReport {
     }
 
     pub fn problems(&self, gate: &RegisterGate, node: &Node) -> GuardProblems {
-        let (now, now_unix_ms) = (gate.now(), node.clock.now_unix_ms());
+        let now = gate.now();
+        let now_unix_ms = node.clock.now_unix_ms();
         let mut peers = if node.settings.is_strict() { node.membership.peers_of_database() } else { Vec::new() };
         peers.retain(|(id, peer)| {
             let is_listed =

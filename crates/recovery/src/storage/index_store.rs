@@ -60,7 +60,8 @@ pub async fn write_lease_count(
 ) -> Result<bool> {
     let [roster, _] = companion::roster_keys(first_slot);
     let Some(caller) = store.pin_to_open_master(caller, &roster).await? else { return Ok(false) };
-    let (field, value) = (LeaseCount::field(node), count.encode());
+    let field = LeaseCount::field(node);
+    let value = count.encode();
     let is_new_field = call(&caller, &[b"HSET", &roster, field.as_bytes(), value.as_bytes()]).await?.as_integer()? == 1;
     let record_field = NodeRecord::field(node);
     Ok(is_new_field && matches!(call(&caller, &[b"HGET", &roster, record_field.as_bytes()]).await?, Reply::Nil))
@@ -161,7 +162,8 @@ impl IndexStore<'_> {
 
     /// Tells the other nodes for `lifetime_ms` that `successor` is taking the index over. Returns `false` if another one is.
     pub async fn claim(&self, successor: &str, lifetime_ms: u64) -> Result<bool> {
-        let (key, lifetime) = (self.claim_key(), lifetime_ms.to_string());
+        let key = self.claim_key();
+        let lifetime = lifetime_ms.to_string();
         let set: [&[u8]; 6] = [b"SET", &key, successor.as_bytes(), b"PX", lifetime.as_bytes(), b"NX"];
         if !matches!(call(&self.service, &set).await?, Reply::Nil) {
             return Ok(true);

@@ -139,7 +139,8 @@ impl MasterConnection {
     }
 
     async fn run_singly(&mut self, steps: &[RecoveryStep], store: &RecoveryStore<'_>) -> Result<Vec<StepOutcome>> {
-        let (scripts, mut outcomes): (Vec<_>, _) = (steps.chunks(1).collect(), Vec::new());
+        let scripts: Vec<_> = steps.chunks(1).collect();
+        let mut outcomes = Vec::new();
         // If the script was refused, the master may not have it.
         self.has_restore_script = false;
         for reply in self.run_scripts(&scripts, store).await? {
@@ -160,7 +161,8 @@ impl MasterConnection {
         scripts: &[&[RecoveryStep]],
         store: &RecoveryStore<'_>,
     ) -> Result<Vec<Result<Vec<StepOutcome>>>> {
-        let (now, mut replies) = (self.leases.now(), Vec::new());
+        let now = self.leases.now();
+        let mut replies = Vec::new();
         let mut has_shared_form = false;
         for steps in scripts {
             let is_shared = steps[0].key.holder().is_some();

@@ -39,7 +39,8 @@ impl<'a> CommandInfoHeader<'a> {
         if fields < 6 {
             return Err(MalformedReply { offset: cursor.position() });
         }
-        let (name, arity) = (cursor.read_text()?, i32::try_from(cursor.read_int()?).unwrap_or_default());
+        let name = cursor.read_text()?;
+        let arity = i32::try_from(cursor.read_int()?).unwrap_or_default();
         let mut flags = CommandFlags::NONE;
         for _ in 0..cursor.read_aggregate_len()? {
             flags = flags.with_named_flag(cursor.read_text()?);

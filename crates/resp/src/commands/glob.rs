@@ -12,9 +12,11 @@ pub(crate) fn matches_ignore_case(pattern: &[u8], text: &[u8]) -> bool {
 
 fn matches_with_case_fold(pattern: &[u8], text: &[u8], fold: fn(u8) -> u8) -> bool {
     let match_element = |p: usize, byte: u8| {
-        let (byte, mut is_listed) = (fold(byte), false);
+        let byte = fold(byte);
+        let mut is_listed = false;
         let (is_negated, next) = parse_element(pattern, p, |from, to| {
-            let (from, to) = (fold(from), fold(to));
+            let from = fold(from);
+            let to = fold(to);
             is_listed |= (from.min(to)..=from.max(to)).contains(&byte);
         });
         (is_listed != is_negated).then_some(next)
@@ -31,7 +33,8 @@ pub struct CompiledGlob {
 
 impl CompiledGlob {
     pub fn new(pattern: &[u8]) -> Self {
-        let (mut elements, mut p) = (Vec::new(), 0);
+        let mut elements = Vec::new();
+        let mut p = 0;
         while p < pattern.len() {
             if pattern[p] == b'*' {
                 elements.pop_if(|last: &mut Option<_>| last.is_none());
@@ -65,7 +68,8 @@ fn match_elements(
     match_element: impl Fn(usize, u8) -> Option<usize>,
     text: &[u8],
 ) -> bool {
-    let (mut p, mut t) = (0, 0);
+    let mut p = 0;
+    let mut t = 0;
     // Backtracking point: on a mismatch, resume after the last `*` and let it consume one more byte.
     let mut star: Option<(usize, usize)> = None;
     loop {

@@ -86,7 +86,8 @@ fn plan_command_info_or_docs(
     resp: Resp,
     kind: fn(Vec<RequestedCommand>) -> ReplyRewriteKind,
 ) -> IntrospectionPlan {
-    let (mut request, mut requested) = (args[..2].to_vec(), Vec::new());
+    let mut request = args[..2].to_vec();
+    let mut requested = Vec::new();
     for name in &args[2..] {
         if let Some(spec) = find_lock_command(name) {
             requested.push(RequestedCommand::Lockgate(spec));
@@ -223,7 +224,8 @@ fn append_lock_command_info(upstream: &[u8], resp: Resp) -> Result<Vec<u8>, Malf
         // Redis 6.2 returns an empty list for `COMMAND INFO` without names.
         return Ok(upstream.to_vec());
     }
-    let (entries, mut reply) = (&upstream[cursor.position()..], Vec::new());
+    let entries = &upstream[cursor.position()..];
+    let mut reply = Vec::new();
     let format = CommandInfoFormat::from_info_entries(resp, entries, count)?;
     frame::write_array_header(count + LOCK_COMMANDS.len(), &mut reply);
     reply.extend_from_slice(entries);
@@ -234,7 +236,8 @@ fn append_lock_command_info(upstream: &[u8], resp: Resp) -> Result<Vec<u8>, Malf
 fn append_lock_command_docs(upstream: &[u8], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
     let mut cursor = ReplyCursor::new(upstream);
     let count = cursor.read_aggregate_len()? / 2;
-    let (entries, mut reply) = (&upstream[cursor.position()..], Vec::new());
+    let entries = &upstream[cursor.position()..];
+    let mut reply = Vec::new();
     let format = CommandInfoFormat::from_docs_reply(resp, entries);
     frame::write_map_header(resp, count + LOCK_COMMANDS.len(), &mut reply);
     reply.extend_from_slice(entries);

@@ -144,7 +144,8 @@ impl RequiredPermission {
 
     /// The error, without `-`, for a user who lacks it and has sent the command `name`.
     pub fn denial(&self, name: &[u8]) -> String {
-        let (name, permission) = (String::from_utf8_lossy(name).to_ascii_uppercase(), self.probe.acl_name);
+        let name = String::from_utf8_lossy(name).to_ascii_uppercase();
+        let permission = self.probe.acl_name;
         format!(
             "NOPERM {name} needs the permission to run '{permission}' on the upstream; connect as a user who has it, or \
              grant it to this user there (ACL SETUSER user +{permission})"

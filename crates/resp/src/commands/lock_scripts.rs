@@ -97,7 +97,10 @@ impl LockScripts {
     /// Parses an `EVAL` or `EVALSHA` command, including its name. Returns `None` unless it calls a recognized script with one key and valid
     /// arguments.
     pub fn parse_eval<'a>(&self, mut args: impl Iterator<Item = &'a [u8]>) -> Option<LockScriptCall<'a>> {
-        let (name, script, count, key) = (args.next()?, args.next()?, args.next()?, args.next()?);
+        let name = args.next()?;
+        let script = args.next()?;
+        let count = args.next()?;
+        let key = args.next()?;
         if count != b"1" {
             return None;
         }

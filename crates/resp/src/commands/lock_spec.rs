@@ -96,7 +96,9 @@ const CONFIG_SET_ARGS: &[ArgumentDoc] = &[repeated_arg(
 
 /// A template for `LOCK.*` commands with these flags and ACL categories. It has no arguments, no keys and O(1) complexity.
 const fn spec_template(flags: &'static [&'static str], categories: &'static [&'static str]) -> LockSpec {
-    let (name, summary, keys) = ("", "", KeySpecLayout::None);
+    let name = "";
+    let summary = "";
+    let keys = KeySpecLayout::None;
     LockSpec {
         name,
         arity: 1,

@@ -62,7 +62,8 @@ impl EmulatedSentinel<'_> {
     }
 
     fn describe_master(&self, name: &str, resp: Resp) -> Vec<u8> {
-        let (peers, quorum) = (self.peers.len().to_string(), (self.peers.len().div_ceil(2) + 1).to_string());
+        let peers = self.peers.len().to_string();
+        let quorum = (self.peers.len().div_ceil(2) + 1).to_string();
         let ReplicationView { master, replicas, .. } = &self.replication;
         let replica_count = replicas.len().to_string();
         let fields = [
@@ -113,8 +114,9 @@ impl EmulatedSentinel<'_> {
         role_fields: &[(&str, &str)],
         resp: Resp,
     ) -> Vec<u8> {
-        let (port, run_id, down_after_ms) =
-            (address.port.to_string(), run_id_of_node(node_id), self.down_after_ms.to_string());
+        let port = address.port.to_string();
+        let run_id = run_id_of_node(node_id);
+        let down_after_ms = self.down_after_ms.to_string();
         let fields = [
             ("name", name),
             ("ip", &address.host),

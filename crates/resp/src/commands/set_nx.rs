@@ -88,7 +88,8 @@ impl<'a> SetNxArgs<'a> {
     }
 
     fn parse(mut args: impl Iterator<Item = &'a [u8]>, needs_nx: bool) -> Option<Self> {
-        let (key, value) = (args.next()?, args.next()?);
+        let key = args.next()?;
+        let value = args.next()?;
         let mut has_nx = false;
         let mut returns_previous = false;
         let mut keeps_ttl = false;
@@ -128,7 +129,8 @@ impl<'a> SetNxArgs<'a> {
 
     /// Parses the arguments of `SETNX`, excluding the name. Returns `None` unless there are exactly two.
     pub fn parse_setnx(mut args: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
-        let (key, value) = (args.next()?, args.next()?);
+        let key = args.next()?;
+        let value = args.next()?;
         args.next().is_none().then_some(SetNxArgs { key, value, lease: SetNxExpiry::Never, syntax: SetNxSyntax::SetNx })
     }
 }

@@ -138,7 +138,8 @@ impl CommandTable {
 
     fn from_entries(entries: Vec<CommandEntry>) -> CommandTable {
         let mut hash_buckets = vec![0; (entries.len() * 4).next_power_of_two()];
-        let (mut packed_names, mut index_by_long_name) = (Vec::with_capacity(entries.len()), HashMap::new());
+        let mut packed_names = Vec::with_capacity(entries.len());
+        let mut index_by_long_name = HashMap::new();
         let mask = hash_buckets.len() - 1;
         for (index, entry) in (0_u16..).zip(&entries) {
             let key = pack_command_name(entry.name.as_bytes());
@@ -188,7 +189,8 @@ fn read_command_entry(cursor: &mut ReplyCursor<'_>) -> Result<Option<CommandEntr
     remaining_fields.try_for_each(|_| cursor.skip_value())?;
     let name = str::from_utf8(name).ok().filter(|name| (1..=COMMAND_NAME_MAX_BYTES).contains(&name.len()));
     let [first_key, last_key, key_step] = key_range.map(|number| i32::try_from(number).unwrap_or_default());
-    let (handling, effect) = (Handling::Dedicated(DedicatedReason::Unknown), ConnectionEffect::PermanentState);
+    let handling = Handling::Dedicated(DedicatedReason::Unknown);
+    let effect = ConnectionEffect::PermanentState;
     let name = name.map(|name| name.to_ascii_lowercase().into());
     Ok(name.map(|name| CommandEntry { name, handling, effect, arity, first_key, last_key, key_step, flags }))
 }

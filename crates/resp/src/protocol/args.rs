@@ -17,7 +17,8 @@ pub fn args(frame: &[u8]) -> CommandArgsIter<'_> {
 pub fn peek_command(input: &[u8]) -> Option<(&[u8], &[u8], usize)> {
     let (args_left, line) = number::parse_length_line(input).filter(|_| input[0] == b'*')?;
     let mut iter = CommandArgsIter { args_left, unread_input: &input[line..] };
-    let (name, first) = (iter.next()?, iter.next()?);
+    let name = iter.next()?;
+    let first = iter.next()?;
     while iter.args_left > 0 {
         iter.next()?;
     }

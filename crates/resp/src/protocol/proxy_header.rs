@@ -102,7 +102,8 @@ fn parse_proxy_v1(bytes: &[u8]) -> Result<ProxyHeaderParse, InvalidHeader> {
                 let port = port.parse().ok().filter(|_| is_decimal).ok_or(InvalidHeader)?;
                 (address.is_ipv4() == (family == "TCP4")).then(|| SocketAddr::new(address, port)).ok_or(InvalidHeader)
             };
-            let (from, to) = (parse_address(from, from_port)?, parse_address(to, to_port)?);
+            let from = parse_address(from, from_port)?;
+            let to = parse_address(to, to_port)?;
             Ok(ProxyHeaderParse::Complete(ProxiedOrigin::Client { from, to }))
         }
         _ => Err(InvalidHeader),

@@ -96,7 +96,8 @@ impl ReplyScanner {
 
     /// Scans until `frames_max` top-level frames have ended or the input is exhausted. Consumes no byte after the last of those frames.
     pub fn scan(&mut self, input: &[u8], frames_max: u32) -> Result<ReplyScanProgress, ReplyError> {
-        let (mut consumed_bytes, mut complete_frames) = (0, 0);
+        let mut consumed_bytes = 0;
+        let mut complete_frames = 0;
         while complete_frames < frames_max && consumed_bytes < input.len() {
             let rest = &input[consumed_bytes..];
             if self.is_between_frames()

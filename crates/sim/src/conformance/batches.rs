@@ -56,7 +56,9 @@ struct DirectLink {
 
 impl CustomLink for DirectLink {
     fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
-        let (mut socket, mut reply, mut chunk) = (self.socket.borrow_mut(), Vec::new(), [0; 4096]);
+        let mut socket = self.socket.borrow_mut();
+        let mut reply = Vec::new();
+        let mut chunk = [0; 4096];
         socket.write_all(&request).unwrap();
         while decode(&reply).is_err() {
             let count = socket.read(&mut chunk).unwrap();
@@ -89,7 +91,8 @@ fn record_lease(leases: &RegistryControl, key: &LockKey, value: &str) {
 /// Fills the server with random data, and returns the fence that all new fences must exceed.
 fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store, leases: &RegistryControl) -> u64 {
     link.run("FLUSHALL");
-    let (has_queues, free) = (rng.u8(..4) == 0, rng.u8(..10));
+    let has_queues = rng.u8(..4) == 0;
+    let free = rng.u8(..10);
     for key in 0..KEY_COUNT {
         let value = VALUES[rng.usize(..VALUES.len())];
         match rng.u8(..10) {
@@ -103,7 +106,8 @@ fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store, leases: &Reg
             record_lease(leases, &LockKey::new(0, format!("k{key}").as_bytes()), leased);
         }
         if has_queues && rng.u8(..4) == 0 {
-            let (node, tier) = (["n", "z"][rng.usize(..2)], rng.u8(..4));
+            let node = ["n", "z"][rng.usize(..2)];
+            let tier = rng.u8(..4);
             link.run(&format!(
                 "HSET lockgate:q:k{key} {node} {tier}{:041}\x1f0\x1f{HOUR_MS}\x1fL{HOUR_MS}\x1f1\x1f4\x1f3\x1feve",
                 1
@@ -128,7 +132,8 @@ fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store, leases: &Reg
 }
 
 fn random_attempt(rng: &mut Rng, call: CallId) -> AcquireAttempt {
-    let (owner, lease_ms) = (["ann", "anna"][rng.usize(..2)].as_bytes(), rng.u64(1..4) * HOUR_MS);
+    let owner = ["ann", "anna"][rng.usize(..2)].as_bytes();
+    let lease_ms = rng.u64(1..4) * HOUR_MS;
     let value_spec = match rng.u8(..10) {
         0 => ValueSpec::SetNx {
             value: owner.into(),
@@ -208,7 +213,8 @@ fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
         let is_rule_key = rng.bool();
         steps.push(BatchScriptCall { key, is_rule_key, offered_waiters: &[], operation, needs_previous_grant: false });
     }
-    let (mut replies, mut raw_replies) = (Vec::new(), Vec::new());
+    let mut replies = Vec::new();
+    let mut raw_replies = Vec::new();
     for steps in steps.chunks(per_script) {
         replies.extend(poll_ready(store.run_batch(&link.caller(), steps, CONTEXT)).unwrap());
         match Reply::parse(&link.last_reply.borrow()).unwrap() {
@@ -216,7 +222,8 @@ fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
             of_call => raw_replies.push(of_call),
         }
     }
-    let (mut seen, mut has_fenced) = (Vec::new(), false);
+    let mut seen = Vec::new();
+    let mut has_fenced = false;
     for (index, ((step, reply), raw)) in steps.iter().zip(replies).zip(&raw_replies).enumerate() {
         seen.push(match (raw, step.operation) {
             (Reply::Error(_), _) => reply.as_ref().unwrap_err().to_string(),
@@ -275,7 +282,8 @@ fn a_command_that_the_upstream_refuses_fails_only_the_calls_that_need_it() {
     for command in ["time", "exists", "del"] {
         link.run(&format!("ACL SETUSER default +@all -{command}"));
         for seed in 0..30 {
-            let (batched, singly) = (run_calls(seed, &link, usize::MAX), run_calls(seed, &link, 1));
+            let batched = run_calls(seed, &link, usize::MAX);
+            let singly = run_calls(seed, &link, 1);
             assert_eq!(without_errors(batched), without_errors(singly), "seed {seed} without {command}");
         }
     }

@@ -211,7 +211,8 @@ impl Coverage {
         let mut expected: BTreeSet<(String, String)> = BTreeSet::new();
         for line in EXPECTED_OUTCOMES.lines().filter(|line| !line.is_empty()) {
             let mut cells = line.split(" | ");
-            let (command, state) = (cells.next().unwrap_or_default(), cells.next().unwrap_or_default());
+            let command = cells.next().unwrap_or_default();
+            let state = cells.next().unwrap_or_default();
             for outcome in cells.next().unwrap_or_default().split(" / ") {
                 let (label, is_rare) = outcome.strip_suffix('~').map_or((outcome, false), |label| (label, true));
                 let case = format!("{command} | {state}");

@@ -55,7 +55,9 @@ impl DirectConnection {
     fn send(&self, request: &[u8]) -> Vec<u8> {
         let mut socket = self.0.lock().unwrap();
         socket.write_all(request).unwrap();
-        let (mut reply, mut scanner, mut chunk) = (Vec::new(), ReplyScanner::new(), [0u8; 4096]);
+        let mut reply = Vec::new();
+        let mut scanner = ReplyScanner::new();
+        let mut chunk = [0u8; 4096];
         loop {
             let n = socket.read(&mut chunk).unwrap();
             assert!(n > 0, "the server closed the link");
@@ -240,8 +242,10 @@ const COMMANDS: [&str; 17] = [
 
 /// Runs one of [`COMMANDS`] and returns a label for its result.
 fn run_command(fixture: &Fixture, command: &str) -> Result<&'static str, StoreError> {
-    let (store, user, key, offers) =
-        (Fixture::store("n"), &fixture.user.caller(), LockKey::new(0, KEY), [waiter(fixture.lease_ms)]);
+    let store = Fixture::store("n");
+    let user = &fixture.user.caller();
+    let key = LockKey::new(0, KEY);
+    let offers = [waiter(fixture.lease_ms)];
     let lease_ms = fixture.lease_ms;
     let run_acquire =
         |attempt: AcquireAttempt| acquire_label(poll_ready(store.acquire(user, &key, &attempt, &[], CONTEXT, false)));

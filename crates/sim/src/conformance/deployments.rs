@@ -276,8 +276,10 @@ fn assert_has_fields(real: &Reply, model: &Reply) {
 }
 
 fn the_simulated_sentinels_reply_like_real_ones(kind: ServerKind) {
-    let (real, model) = (testkit::SentinelDeployment::start(kind), Sentinels::new(network()));
-    let (net, name) = (&model.servers().net, real.sentinels[0].field("name"));
+    let real = testkit::SentinelDeployment::start(kind);
+    let model = Sentinels::new(network());
+    let net = &model.servers().net;
+    let name = real.sentinels[0].field("name");
     let ask_both = |query: &str| {
         let real = real.sentinels[0].wire().run(&format!("SENTINEL {query} {name}"));
         (real, ask_model(net, SENTINELS.start, &format!("SENTINEL {query} {MASTER_NAME}")).remove(0))

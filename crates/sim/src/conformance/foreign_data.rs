@@ -55,7 +55,8 @@ const CONTEXT: ScriptContext = ScriptContext {
 
 /// Runs each command that distinguishes data from locks, and returns its name and whether it treated the key as data.
 fn classify_with_each_command(link: &MirroredLink) -> Vec<(&'static str, bool)> {
-    let (store, key) = (Store::new("n".into(), WallClock::default(), LEASE_MS), LockKey::new(0, KEY));
+    let store = Store::new("n".into(), WallClock::default(), LEASE_MS);
+    let key = LockKey::new(0, KEY);
     let run_release = |releasing_owner, fence| {
         poll_ready(store.release(&link.caller(), &key, releasing_owner, fence, &[], CONTEXT, false))
     };

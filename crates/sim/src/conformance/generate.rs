@@ -81,7 +81,8 @@ pub fn form(rng: &mut fastrand::Rng, now_ms: u64) -> ValueSpec {
 
 /// Generates a level and rank input. One call in five gets a fixed rank, so that waiters on different nodes tie and the node name decides.
 pub fn level_and_rank_input(rng: &mut fastrand::Rng, call: CallId, now_us: u64) -> (PriorityLevel, RankInput) {
-    let (waits, claim_ms) = (rng.u8(..3) > 0, lease_ms(rng));
+    let waits = rng.u8(..3) > 0;
+    let claim_ms = lease_ms(rng);
     if rng.u8(..5) == 0 {
         let arrival_us = Some(TIED_ARRIVAL_US);
         return (

@@ -102,8 +102,8 @@ impl<'a> ConformanceRun<'a> {
 
     fn random_setup(&mut self) -> CallSetup {
         self.sent_us += self.rng.u64(1..2000);
-        let (node, key_index) =
-            (self.rng.usize(..NODES.len()), if self.rng.bool() { 0 } else { self.rng.usize(..KEYS.len()) });
+        let node = self.rng.usize(..NODES.len());
+        let key_index = if self.rng.bool() { 0 } else { self.rng.usize(..KEYS.len()) };
         let attempts_known_until_us =
             if self.rng.u8(..3) == 0 { self.sent_us - self.rng.u64(1..5000) } else { self.sent_us };
         let offers = generate::offers(&mut self.rng, self.waiters.entry((key_index, node)).or_default());
@@ -181,7 +181,8 @@ impl<'a> ConformanceRun<'a> {
     }
 
     fn acquire(&mut self, setup: &CallSetup) {
-        let (key, call) = (Self::lock_key(setup), self.next_call_id());
+        let key = Self::lock_key(setup);
+        let call = self.next_call_id();
         let now_us = self.link.now_us();
         let form = generate::form(&mut self.rng, now_us / 1000);
         let (priority, rank_input) = generate::level_and_rank_input(&mut self.rng, call, now_us);
@@ -282,7 +283,8 @@ impl<'a> ConformanceRun<'a> {
             _ => ("look around", HandOverTask::Check),
         };
         self.log_call(setup, &task);
-        let (key, state) = (Self::lock_key(setup), self.state(setup, None));
+        let key = Self::lock_key(setup);
+        let state = self.state(setup, None);
         let store = &self.stores[setup.node];
         let mut real = poll_ready(store.hand_over(
             &self.link.caller(),
@@ -337,7 +339,8 @@ impl<'a> ConformanceRun<'a> {
         let is_forced = self.rng.u8(..5) == 0;
         let (by, fence) = if is_forced { (None, None) } else { (Some(&owner[..]), fence) };
         self.log_call(setup, &("release", by.map(|by| by.escape_ascii().to_string()), fence));
-        let (key, state) = (Self::lock_key(setup), self.state(setup, by));
+        let key = Self::lock_key(setup);
+        let state = self.state(setup, by);
         let store = &self.stores[setup.node];
         let mut real = poll_ready(store.release(
             &self.link.caller(),
@@ -370,10 +373,11 @@ impl<'a> ConformanceRun<'a> {
     }
 
     fn extend(&mut self, setup: &CallSetup) {
-        let ((owner, fence), lease_ms) =
-            (self.pick_owner_and_fence(setup.key_index), generate::lease_ms(&mut self.rng));
+        let (owner, fence) = self.pick_owner_and_fence(setup.key_index);
+        let lease_ms = generate::lease_ms(&mut self.rng);
         self.log_call(setup, &("extend", owner.escape_ascii().to_string(), fence, lease_ms));
-        let (key, state) = (Self::lock_key(setup), self.state(setup, Some(&owner)));
+        let key = Self::lock_key(setup);
+        let state = self.state(setup, Some(&owner));
         let store = &self.stores[setup.node];
         let real =
             poll_ready(store.extend_lease(&self.link.caller(), &key, &owner, fence, lease_ms, setup.is_rule_key));
@@ -384,10 +388,11 @@ impl<'a> ConformanceRun<'a> {
     }
 
     fn renew(&mut self, setup: &CallSetup) {
-        let (value, lease_ms) = (self.pick_value(setup.key_index), generate::lease_ms(&mut self.rng));
+        let value = self.pick_value(setup.key_index);
+        let lease_ms = generate::lease_ms(&mut self.rng);
         self.log_call(setup, &("renew", value.escape_ascii().to_string(), lease_ms));
-        let (key, state) =
-            (Self::lock_key(setup), self.state(setup, LockValue::parse(&value).map(|fields| fields.owner)));
+        let key = Self::lock_key(setup);
+        let state = self.state(setup, LockValue::parse(&value).map(|fields| fields.owner));
         let real = poll_ready(self.stores[setup.node].renew_lease(&self.link.caller(), &key, &value, lease_ms));
         self.sync_spec();
         let expected = self.spec.renew(KEYS[setup.key_index], &value, lease_ms);
@@ -401,7 +406,8 @@ impl<'a> ConformanceRun<'a> {
         let left_max_ms = self.rng.bool().then(|| generate::lease_ms(&mut self.rng) + LEASES_MS[0] / 2);
         let value = self.pick_value(setup.key_index);
         self.log_call(setup, &("undo", value.escape_ascii().to_string(), left_max_ms));
-        let (key, state) = (Self::lock_key(setup), self.state(setup, None));
+        let key = Self::lock_key(setup);
+        let state = self.state(setup, None);
         let real = poll_ready(self.stores[setup.node].undo_set_nx(&self.link.caller(), &key, &value, left_max_ms));
         self.sync_spec();
         let expected = self.spec.undo(KEYS[setup.key_index], &value, left_max_ms);
@@ -411,8 +417,10 @@ impl<'a> ConformanceRun<'a> {
     }
 
     fn import(&mut self, setup: &CallSetup) {
-        let (owner, now_us) = (generate::owner(&mut self.rng), self.link.now_us());
-        let (level, lease_ms) = (generate::level(&mut self.rng), generate::lease_ms(&mut self.rng));
+        let owner = generate::owner(&mut self.rng);
+        let now_us = self.link.now_us();
+        let level = generate::level(&mut self.rng);
+        let lease_ms = generate::lease_ms(&mut self.rng);
         // A fence behind the clock, one that is three failovers ahead, and an implausible one.
         let fence = match self.rng.u8(..5) {
             0 => Some(now_us - 60_000_000),
@@ -433,7 +441,8 @@ impl<'a> ConformanceRun<'a> {
             },
         };
         self.log_call(setup, &import);
-        let (key, state) = (Self::lock_key(setup), self.state(setup, None));
+        let key = Self::lock_key(setup);
+        let state = self.state(setup, None);
         let real = poll_ready(self.stores[setup.node].import(&self.link.caller(), &key, &import));
         self.sync_spec();
         let expected = self.spec.import(KEYS[setup.key_index], &setup.sender, &import);
@@ -447,8 +456,10 @@ impl<'a> ConformanceRun<'a> {
     }
 
     fn transfer(&mut self, setup: &CallSetup) {
-        let ((from, fence), to) = (self.pick_owner_and_fence(setup.key_index), generate::owner(&mut self.rng));
-        let (call_id, lease_ms) = (self.next_call_id(), self.rng.bool().then(|| generate::lease_ms(&mut self.rng)));
+        let (from, fence) = self.pick_owner_and_fence(setup.key_index);
+        let to = generate::owner(&mut self.rng);
+        let call_id = self.next_call_id();
+        let lease_ms = self.rng.bool().then(|| generate::lease_ms(&mut self.rng));
         let transfer = TransferRequest {
             from_owner: &from,
             fence,
@@ -458,7 +469,8 @@ impl<'a> ConformanceRun<'a> {
             now_ms: setup.context.sent_at_us / 1000,
         };
         self.log_call(setup, &transfer);
-        let (key, state) = (Self::lock_key(setup), self.state(setup, Some(&from)));
+        let key = Self::lock_key(setup);
+        let state = self.state(setup, Some(&from));
         let mut real =
             poll_ready(self.stores[setup.node].transfer_lock(&self.link.caller(), &key, &transfer, setup.is_rule_key));
         self.sync_spec();
@@ -482,8 +494,9 @@ impl<'a> ConformanceRun<'a> {
         all.retain(|key_index| *key_index != setup.key_index);
         all.truncate(self.rng.usize(..KEYS.len()));
         all.insert(self.rng.usize(..=all.len()), setup.key_index);
-        let (owner, priority, lease_ms) =
-            (generate::owner(&mut self.rng), generate::level(&mut self.rng), generate::lease_ms(&mut self.rng));
+        let owner = generate::owner(&mut self.rng);
+        let priority = generate::level(&mut self.rng);
+        let lease_ms = generate::lease_ms(&mut self.rng);
         // Sometimes reuse the last call ID, as a retry after a lost reply does.
         let call_id = if self.rng.bool() { self.next_call_id() } else { CallId(self.last_call) };
         let request = AcquireAllAttempt {
@@ -549,7 +562,9 @@ impl<'a> ConformanceRun<'a> {
     fn read_holder(&mut self, setup: &CallSetup) {
         let for_update = self.rng.bool();
         self.log_call(setup, &if for_update { "look to change" } else { "look" });
-        let (key, state, store) = (Self::lock_key(setup), self.state(setup, None), &self.stores[setup.node]);
+        let key = Self::lock_key(setup);
+        let state = self.state(setup, None);
+        let store = &self.stores[setup.node];
         let mut real = match for_update {
             true => poll_ready(store.read_holder_checking_acl(&self.link.caller(), &key, setup.is_rule_key)),
             false => poll_ready(store.read_holder(&self.link.caller(), &key, setup.is_rule_key)),
@@ -584,7 +599,8 @@ impl<'a> ConformanceRun<'a> {
             read.push((node.as_bytes().to_vec(), text));
         }
         self.log_call(setup, &("clean", read.len()));
-        let (queue, state) = (companion::queue_key(&Self::lock_key(setup)), self.state(setup, None));
+        let queue = companion::queue_key(&Self::lock_key(setup));
+        let state = self.state(setup, None);
         let real = poll_ready(self.stores[setup.node].coordination_store().remove_stale_waiters(
             &self.link.caller(),
             &queue,
@@ -715,7 +731,8 @@ impl<'a> ConformanceRun<'a> {
         match (real, known) {
             (Reply::Nil, None) | (Reply::Error(_), Some(KeyContent::OtherType)) => {}
             (Reply::Text(value), Some(KeyContent::StringValue(expected, until_ms))) => {
-                let (shown, wanted) = (value.escape_ascii().to_string(), expected.escape_ascii().to_string());
+                let shown = value.escape_ascii().to_string();
+                let wanted = expected.escape_ascii().to_string();
                 assert_eq!(shown, wanted, "the value differs from the specification\n{}", self.recent_calls());
                 self.assert_same_lease(key, until_ms);
                 if self.past_values.last() != Some(&value) {

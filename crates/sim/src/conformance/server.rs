@@ -50,7 +50,9 @@ impl Server {
 
     /// Opens a link to both the real server and a new simulated one.
     pub fn link(&self) -> MirroredLink {
-        let (socket, model, late_model) = (self.stream(), ModelConnection::open(), ModelConnection::open());
+        let socket = self.stream();
+        let model = ModelConnection::open();
+        let late_model = ModelConnection::open();
         MirroredLink(Arc::new(Mutex::new(MirroredConnection { socket, model, late_model, now_us: 0, slack_ms: 0 })))
     }
 }
@@ -109,7 +111,9 @@ impl MirroredConnection {
     /// Sends `requests` to the real server and reads `count` replies.
     fn send_to_server(&mut self, requests: &[u8], mut count: u32) -> Vec<Vec<u8>> {
         self.socket.write_all(requests).unwrap();
-        let (mut replies, mut reply, mut scanner) = (Vec::new(), Vec::new(), ReplyScanner::new());
+        let mut replies = Vec::new();
+        let mut reply = Vec::new();
+        let mut scanner = ReplyScanner::new();
         let mut chunk = [0u8; 4096];
         while count > 0 {
             let n = self.socket.read(&mut chunk).unwrap();
@@ -132,15 +136,18 @@ impl MirroredConnection {
         // Pipelined, so that almost no time passes between the three commands.
         let replies = self.send_to_server(&[TIME_REQUEST, request, TIME_REQUEST].concat(), 3);
         let [before, real, after] = &replies[..] else { panic!("expected three replies") };
-        let (real, until_us) = (real.clone(), time_us(after));
+        let real = real.clone();
+        let until_us = time_us(after);
         self.now_us = time_us(before);
         self.model.redis.set_time(self.now_us);
         self.late_model.redis.set_time(until_us);
-        let (now_ms, until_ms) = (self.now_us / 1000, until_us / 1000);
+        let now_ms = self.now_us / 1000;
+        let until_ms = until_us / 1000;
         self.slack_ms = self.slack_ms.max(until_ms.saturating_sub(now_ms + 1));
         let is_ambiguous =
             self.model.redis.has_expiry_between(now_ms.saturating_sub(self.slack_ms), until_ms + self.slack_ms);
-        let (modelled, modelled_late) = (self.model.send(request), self.late_model.send(request));
+        let modelled = self.model.send(request);
+        let modelled_late = self.late_model.send(request);
         if is_ambiguous {
             self.slack_ms = 0;
             return Err(AmbiguousTiming);

@@ -38,7 +38,8 @@ pub struct ApplicationLog {
 impl ApplicationLog {
     /// Returns what is wrong with `change` to one of the application's keys.
     pub fn check(&mut self, change: &Change) -> Result<(), String> {
-        let (key, argv) = (change.key.escape_ascii(), args(&change.request).collect::<Vec<_>>());
+        let key = change.key.escape_ascii();
+        let argv = args(&change.request).collect::<Vec<_>>();
         if change.key.starts_with(LOCK_PREFIX.as_bytes()) {
             // A script takes a detected lock.
             if matches!((change.cause, &argv[..]), (ChangeCause::Client(_), [b"EVAL" | b"EVALSHA", ..])) {
@@ -126,7 +127,8 @@ fn to_commands(commands: &[&[&str]]) -> Vec<Vec<String>> {
 }
 
 fn lock_commands(rng: &mut Rng) -> Vec<Vec<String>> {
-    let (key, token) = (&format!("{LOCK_PREFIX}{}", rng.u8(..3)), &random_token(rng));
+    let key = &format!("{LOCK_PREFIX}{}", rng.u8(..3));
+    let token = &random_token(rng);
     let take: &[&str] = &["SET", key, token, "NX", "PX", "3000"];
     match rng.u8(..6) {
         0 => to_commands(&[take]),
@@ -136,7 +138,9 @@ fn lock_commands(rng: &mut Rng) -> Vec<Vec<String>> {
 
 /// Commands that look much like those of a lock.
 fn data_commands(rng: &mut Rng) -> Vec<Vec<String>> {
-    let (id, first, second) = (rng.u8(..3), &random_token(rng), &random_token(rng));
+    let id = rng.u8(..3);
+    let first = &random_token(rng);
+    let second = &random_token(rng);
     let [marker, session, version] =
         &["paid", "session", "version"].map(|name| format!("{APPLICATION_PREFIX}{name}:{id}"));
     match rng.u8(..3) {
@@ -163,7 +167,8 @@ fn a_recovery_may_replace_an_undetected_lock_only_by_an_earlier_one() {
         node_index: None,
         request: Vec::new(),
     };
-    let (client, loss) = (ChangeCause::Client(1), ChangeCause::DataLoss);
+    let client = ChangeCause::Client(1);
+    let loss = ChangeCause::DataLoss;
     let recover_after = |history: &[Change]| {
         let mut log = ApplicationLog::default();
         for change in history {
@@ -173,8 +178,8 @@ fn a_recovery_may_replace_an_undetected_lock_only_by_an_earlier_one() {
     };
     let [take, lose] = [change(client, None, Some("restored")), change(loss, Some("restored"), None)];
     assert_eq!(recover_after(&[take, lose, change(client, None, Some("undetected"))]), Ok(()));
-    let (take, overwrite) =
-        (change(client, None, Some("undetected")), change(client, Some("undetected"), Some("restored")));
+    let take = change(client, None, Some("undetected"));
+    let overwrite = change(client, Some("undetected"), Some("restored"));
     let lose = change(loss, Some("restored"), Some("undetected"));
     assert!(recover_after(&[take, overwrite, lose]).is_err());
 }

@@ -25,7 +25,8 @@ pub struct BugTriggers {
 impl World {
     /// Records how a call ended. `reply` is `None` if its client disconnected.
     pub(super) fn record_bug_triggers(&self, request: &AcquireRequest, reply: &Option<Option<Reply>>) {
-        let (mut triggers, id) = (self.bug_triggers.borrow_mut(), (request.keys[0].clone(), request.owner.clone()));
+        let mut triggers = self.bug_triggers.borrow_mut();
+        let id = (request.keys[0].clone(), request.owner.clone());
         match reply {
             None if request.wait_us == 0 => _ = triggers.abandoned.insert(id),
             Some(Some(Reply::Nil)) => _ = triggers.refused.insert(id),
@@ -67,7 +68,8 @@ impl World {
 
     /// Makes the call that the checker expects differ from the one that is sent, as if the node ignored a part of it.
     pub(super) fn inject_request_bugs(&self, request: &mut AcquireRequest) {
-        let (triggers, id) = (self.bug_triggers.borrow(), (request.keys[0].clone(), request.owner.clone()));
+        let triggers = self.bug_triggers.borrow();
+        let id = (request.keys[0].clone(), request.owner.clone());
         if injected_bug("drop-meta-after-refusal") && triggers.refused.contains(&id) {
             request.meta.push(b'!');
         }

@@ -119,7 +119,8 @@ impl Client {
         if self.world.plan.has_pipelines && self.rng.u8(..3) == 0 {
             return self.run_pipeline().await;
         }
-        let (has_advanced_commands, holds_any) = (self.world.plan.has_advanced_commands, !self.held.is_empty());
+        let has_advanced_commands = self.world.plan.has_advanced_commands;
+        let holds_any = !self.held.is_empty();
         match self.rng.u8(..110) {
             0..40 if holds_any => self.release_random_hold().await,
             40..45 if holds_any && has_advanced_commands => self.release_all_as_holder().await,
@@ -131,7 +132,8 @@ impl Client {
                 self.force_release(key).await;
             }
             63..68 if has_advanced_commands => {
-                let (key, owner) = (self.pick_key(), self.pick_any_owner());
+                let key = self.pick_key();
+                let owner = self.pick_any_owner();
                 self.cancel_or_promote(key, owner).await;
             }
             68..74 => self.send_random_query().await,
@@ -145,7 +147,8 @@ impl Client {
             100.. => self.act_on_rare_state().await,
             93..96 if self.world.plan.has_data => self.store_data_in_lock_key().await,
             _ if self.held.len() < 3 => {
-                let (key, owner) = (self.pick_key(), self.pick_owner());
+                let key = self.pick_key();
+                let owner = self.pick_owner();
                 self.acquire(key, owner).await;
             }
             _ => self.release_random_hold().await,
@@ -163,7 +166,8 @@ impl Client {
                 self.run = self.world.checker(|checker| checker.availability.run_of(node_index));
                 self.connection_id = self.world.next_connection_id();
                 self.conn = Some(conn);
-                let (client_id, connection_id) = (self.id, self.connection_id);
+                let client_id = self.id;
+                let connection_id = self.connection_id;
                 self.world.checker(|checker| checker.on_connect(client_id, connection_id));
                 self.authenticate().await;
             }

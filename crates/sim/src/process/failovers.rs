@@ -213,7 +213,8 @@ async fn move_nodes(world: &World, is_recovering: bool, rng: &mut Rng) {
 
 /// Injects one fault into a node, shortly before the master is replaced or during the recovery.
 async fn disturb_node(world: Rc<World>, node_index: usize, seed: u64) {
-    let (world, rng) = (&*world, &mut Rng::with_seed(seed));
+    let world = &*world;
+    let rng = &mut Rng::with_seed(seed);
     let is_early = rng.bool();
     match is_early {
         true => ms(rng.u64(..=LEAD_MS)).await,

@@ -32,7 +32,10 @@ impl Faults {
     pub fn random(rng: &mut fastrand::Rng) -> Faults {
         let has_any = rng.u8(..3) > 0;
         let mut draw = |of: u8| has_any && rng.u8(..of) == 0;
-        let (network, has_crashes, pauses, data_loss) = (draw(2), draw(3), draw(3), draw(4));
+        let network = draw(2);
+        let has_crashes = draw(3);
+        let pauses = draw(3);
+        let data_loss = draw(4);
         Faults { network, has_crashes, pauses, data_loss, has_frequent_data_loss: false }
     }
 
@@ -61,7 +64,8 @@ pub async fn ms(ms: u64) {
 
 /// Injects faults one at a time until the fault-free end of the run.
 pub async fn inject_faults(world: Rc<World>, seed: u64) {
-    let (faults, mut rng) = (world.plan.faults, fastrand::Rng::with_seed(seed));
+    let faults = world.plan.faults;
+    let mut rng = fastrand::Rng::with_seed(seed);
     if !faults.has_any() {
         return;
     }

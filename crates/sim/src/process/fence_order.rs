@@ -23,7 +23,8 @@ async fn next_fence(world: &World, node_index: usize) -> i64 {
 #[test]
 fn a_waiter_does_not_get_the_fence_of_its_shared_hold_that_came_back() {
     with_nodes(1, without_recovery, |world| async move {
-        let (mut ann, mut bob) = (connect(&world, 0), connect(&world, 0));
+        let mut ann = connect(&world, 0);
+        let mut bob = connect(&world, 0);
         acquire(&mut ann, "LOCK.ACQUIRE private:k ann SHARED TTL 60000").await;
         let stale = world.net.with_server(|server| server.snapshot());
         run(&mut ann, "LOCK.RELEASE private:k ann").await;

@@ -131,7 +131,8 @@ fn holder_is_notified_shortly_before_its_lease_ends() {
     let cases = SOURCES.into_iter().flat_map(|source| OUTAGES.map(|outage| (source, outage)));
     for ((source, outage), seed) in cases.flat_map(|case| (0..SEEDS).map(move |_| case)).zip(0..) {
         with_holder(seed, |world, mut ann| async move {
-            let (case, mut rng) = (format!("seed {seed}: {source:?}, {outage:?}"), fastrand::Rng::with_seed(seed));
+            let case = format!("seed {seed}: {source:?}, {outage:?}");
+            let mut rng = fastrand::Rng::with_seed(seed);
             acquire(&world, &mut ann, source, if rng.bool() { "KEEPALIVE" } else { "EPHEMERAL" }).await;
             let other = connect(&world, 0);
             if let LeaseSource::Shortened(command) = source {

@@ -580,7 +580,8 @@ fn fences_increase_across_a_flush_despite_a_new_node_with_a_fast_clock() {
 #[test]
 fn same_seed_reproduces_the_same_run() {
     for seed in [0, ASYNC_SEED_OFFSET, FIRST_PIPELINE_SEED + 1200, FIRST_FAILOVER_SEED] {
-        let (one, other) = (run_seed(seed, false), run_seed(seed, false));
+        let one = run_seed(seed, false);
+        let other = run_seed(seed, false);
         assert_eq!(format!("{one:?}"), format!("{other:?}"), "seed {seed}");
     }
 }

@@ -108,8 +108,9 @@ impl Process {
             tokio::task::spawn_local(worker.run_notification_link());
             *slot.borrow_mut() = Some(worker);
         });
-        let (interrupt, is_killed, pause) =
-            (process.interrupt.clone(), process.is_killed.clone(), process.pause_ms.clone());
+        let interrupt = process.interrupt.clone();
+        let is_killed = process.is_killed.clone();
+        let pause = process.pause_ms.clone();
         world.spawn_local(async move {
             let mut tasks = Some(tasks);
             while let Some(running) = tasks.take() {

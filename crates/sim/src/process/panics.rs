@@ -33,7 +33,9 @@ fn is_internal_error(reply: &Option<Reply>) -> bool {
 fn panic_in_a_queue_fails_its_calls_and_leaves_the_key_usable() {
     with_world(1, false, |world| async move {
         start_node(&world);
-        let (mut ann, mut bob, mut cat) = (connect(&world), connect(&world), connect(&world));
+        let mut ann = connect(&world);
+        let mut bob = connect(&world);
+        let mut cat = connect(&world);
         let mut other = connect(&world);
         assert!(matches!(ann.call(&["LOCK.ACQUIRE", "k", "ann", "KEEPALIVE"]).await, Some(Reply::Integer(_))));
         assert!(matches!(other.call(&["LOCK.ACQUIRE", "other", "ann", "KEEPALIVE"]).await, Some(Reply::Integer(_))));
@@ -80,7 +82,8 @@ fn panic_in_an_async_call_is_its_outcome() {
 fn grant_lost_in_a_panic_goes_to_the_next_waiter() {
     with_world(2, false, |world| async move {
         start_node(&world);
-        let (mut ann, mut bob) = (connect(&world), connect(&world));
+        let mut ann = connect(&world);
+        let mut bob = connect(&world);
         step::arm_queue_panic(|event| matches!(event, Event::AttemptReply { .. }));
         assert!(is_internal_error(&ann.call(&["LOCK.ACQUIRE", "k", "ann", "TTL", "3600000", "WITHTTL"]).await));
         assert!(matches!(bob.call(&["LOCK.ACQUIRE", "k", "bob", "WAIT", "5000"]).await, Some(Reply::Integer(_))));
@@ -93,7 +96,8 @@ fn grant_lost_in_a_panic_goes_to_the_next_waiter() {
 fn panic_in_a_session_acts_like_a_disconnect() {
     with_world(3, false, |world| async move {
         start_node(&world);
-        let (mut ann, mut bob) = (connect(&world), connect(&world));
+        let mut ann = connect(&world);
+        let mut bob = connect(&world);
         assert!(matches!(
             ann.call(&["LOCK.ACQUIRE", "k", "ann", "TTL", "3600000", "EPHEMERAL"]).await,
             Some(Reply::Integer(_))
@@ -113,7 +117,9 @@ fn panic_in_a_session_acts_like_a_disconnect() {
 fn panic_in_a_shared_link_closes_only_connections_with_pending_replies() {
     with_world(4, false, |world| async move {
         start_node(&world);
-        let (mut ann, mut bob, mut cat) = (connect(&world), connect(&world), connect(&world));
+        let mut ann = connect(&world);
+        let mut bob = connect(&world);
+        let mut cat = connect(&world);
         for conn in [&mut ann, &mut bob, &mut cat] {
             assert!(conn.call(&["GET", "k"]).await.is_some(), "it is served");
         }
@@ -145,7 +151,9 @@ fn background_tasks_restart_after_a_panic() {
     for (seed, task_name) in (5..).zip(BACKGROUND_TASKS) {
         with_world(seed, false, |world| async move {
             start_node(&world);
-            let (mut ann, mut bob, mut cat) = (connect(&world), connect(&world), connect(&world));
+            let mut ann = connect(&world);
+            let mut bob = connect(&world);
+            let mut cat = connect(&world);
             failpoint::arm(task_name);
             assert!(matches!(
                 ann.call(&["LOCK.ACQUIRE", "k", "ann", "TTL", "6000", "EPHEMERAL"]).await,

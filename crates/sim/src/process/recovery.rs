@@ -177,7 +177,8 @@ fn released_lock_stays_released_through_any_node_and_with_any_data() {
 #[test]
 fn a_lock_that_had_no_expiry_during_a_failover_is_protected_once_it_has_one() {
     with_nodes(2, with_fair_rule, |world| async move {
-        let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
+        let mut first = connect(&world, 0);
+        let mut second = connect(&world, 1);
         run(&mut second, "LOCK.ACQUIRE warm-up ann TTL 1").await;
         run(&mut first, "SET private:k token-0123456789abcdef NX PX 30000").await;
         let stale = world.net.with_server(|server| server.snapshot());
@@ -193,7 +194,8 @@ fn a_lock_that_had_no_expiry_during_a_failover_is_protected_once_it_has_one() {
 #[test]
 fn a_token_stays_released_although_its_node_last_saw_a_script_store_another() {
     with_nodes(2, with_fair_rule, |world| async move {
-        let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
+        let mut first = connect(&world, 0);
+        let mut second = connect(&world, 1);
         let eval = async |conn: &mut Connection, script: &str, token: u8| {
             conn.call(&["EVAL", script, "1", "private:k", &format!("token-0123456789abcdef-{token}"), "60000"]).await
         };
@@ -425,7 +427,8 @@ fn a_node_trusts_only_the_fence_of_the_hold_that_it_has_granted() {
     for mode in ["", " SHARED"] {
         let without_recovery = |config: &mut Config| config.failover.reclaim = false;
         with_nodes(2, without_recovery, |world| async move {
-            let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
+            let mut first = connect(&world, 0);
+            let mut second = connect(&world, 1);
             let request = format!("LOCK.ACQUIRE private:k ann TTL 60000{mode}");
             run(&mut first, &request).await;
             run(&mut second, "LOCK.RELEASE private:k ann").await;
@@ -460,7 +463,8 @@ fn a_node_trusts_no_fence_that_it_has_only_read_after_a_failover() {
     let requests = ["LOCK.ACQUIREALL 1 private:k ann TTL 60000", "LOCK.ACQUIRE private:k ann TTL 60000"];
     for (request, pause_ms) in requests.into_iter().flat_map(|request| [(request, 0), (request, 8000)]) {
         with_nodes(2, default_config, |world| async move {
-            let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
+            let mut first = connect(&world, 0);
+            let mut second = connect(&world, 1);
             run(&mut first, request).await;
             run(&mut second, "LOCK.RELEASE private:k ann").await;
             run(&mut second, request).await;

@@ -123,7 +123,8 @@ fn all_locks_are_listed_and_nothing_else() {
         assert_eq!(*a, [text("a"), text("ann"), text("deploy"), Reply::Integer(1)]);
         assert_eq!(*b, [text("lock:b"), text("token"), Reply::Nil, Reply::Integer(0)]);
         // Paging returns the same number of locks.
-        let (mut cursor, mut seen) = (text("0"), 0);
+        let mut cursor = text("0");
+        let mut seen = 0;
         loop {
             let Reply::Bytes(at) = &cursor else { panic!("{cursor:?}") };
             let line = format!("LOCK.LIST {} COUNT 1", String::from_utf8_lossy(at));
@@ -142,7 +143,8 @@ fn all_locks_are_listed_and_nothing_else() {
 #[test]
 fn events_report_time_and_details() {
     with_nodes(1, default_config, |world| async move {
-        let (mut listener, mut ann) = (subscribe_to_events(&world, 0).await, connect(&world, 0));
+        let mut listener = subscribe_to_events(&world, 0).await;
+        let mut ann = connect(&world, 0);
         let fence = run(&mut ann, "LOCK.ACQUIRE a ann TTL 300").await;
         let Reply::Integer(fence) = fence else { panic!("{fence:?}") };
         let actual = next_event(&mut listener, 100).await;
@@ -228,7 +230,8 @@ fn calls_are_counted_by_whether_they_might_wait() {
 fn direct_delete_wakes_waiters_immediately() {
     with_nodes(1, default_config, |world| async move {
         world.net.set_max_latency(0, 0);
-        let (mut ann, mut bob) = (connect(&world, 0), connect(&world, 0));
+        let mut ann = connect(&world, 0);
+        let mut bob = connect(&world, 0);
         for db in [0, 3] {
             run(&mut ann, &format!("SELECT {db}")).await;
             run(&mut bob, &format!("SELECT {db}")).await;
@@ -247,7 +250,8 @@ fn direct_delete_wakes_waiters_immediately() {
 #[test]
 fn lost_event_reports_the_reason() {
     with_nodes(1, default_config, |world| async move {
-        let (mut listener, mut ann) = (subscribe_to_events(&world, 0).await, connect(&world, 0));
+        let mut listener = subscribe_to_events(&world, 0).await;
+        let mut ann = connect(&world, 0);
         let set: &[&[u8]] = &[b"SET", b"a", b"thief", b"PX", b"800"];
         let losses: [(&str, &[&[u8]]); 3] = [("freed", &[b"DEL", b"a"]), ("taken", set), ("expired", &[])];
         for (reason, loss) in losses {
@@ -270,7 +274,9 @@ fn lost_event_reports_the_reason() {
 #[test]
 fn cleanup_keeps_waiters_of_running_nodes() {
     with_nodes(2, default_config, |world| async move {
-        let (mut ann, mut bob, mut cat) = (connect(&world, 0), connect(&world, 0), connect(&world, 1));
+        let mut ann = connect(&world, 0);
+        let mut bob = connect(&world, 0);
+        let mut cat = connect(&world, 1);
         run(&mut ann, "LOCK.ACQUIRE a ann TTL 60000").await;
         send_blocking(&bob, "LOCK.ACQUIRE a bob WAIT 60000").await;
         send_blocking(&cat, "LOCK.ACQUIRE a cat WAIT 60000").await;
@@ -293,7 +299,9 @@ fn exceeding_max_waiting_returns_a_limit_error() {
         config.acl.limits.entry("default".into()).or_default().max_waiting = 1;
     };
     with_nodes(1, limits, |world| async move {
-        let (mut ann, bob, mut cat) = (connect(&world, 0), connect(&world, 0), connect(&world, 0));
+        let mut ann = connect(&world, 0);
+        let bob = connect(&world, 0);
+        let mut cat = connect(&world, 0);
         run(&mut ann, "LOCK.ACQUIRE a ann TTL 60000").await;
         send_blocking(&bob, "LOCK.ACQUIRE a bob WAIT 60000").await;
         let refused = run(&mut cat, "LOCK.ACQUIRE a cat WAIT 60000").await;
@@ -309,7 +317,8 @@ fn exceeding_max_waiting_returns_a_limit_error() {
 fn under_replicated_grant_is_refused_and_released() {
     let one_replica = |config: &mut Config| config.wait_replicas = ReplicaRequirement::AtLeast(1);
     with_nodes(1, one_replica, |world| async move {
-        let (mut ann, mut bob) = (connect(&world, 0), connect(&world, 0));
+        let mut ann = connect(&world, 0);
+        let mut bob = connect(&world, 0);
         for line in ["LOCK.ACQUIRE lock:a ann TTL 60000", "SET lock:a ann NX PX 60000", "SETNX lock:a ann"] {
             world.net.with_server(|server| server.replicas = 0);
             let refused = run(&mut ann, line).await;
@@ -327,7 +336,8 @@ fn under_replicated_grant_is_refused_and_released() {
 #[test]
 fn acquireall_with_a_lost_reply_is_undone_after_reconnecting() {
     with_nodes(1, default_config, |world| async move {
-        let (mut ann, mut bob) = (connect(&world, 0), connect(&world, 0));
+        let mut ann = connect(&world, 0);
+        let mut bob = connect(&world, 0);
         run(&mut ann, "LOCK.ACQUIREALL 2 warm warmer ann").await;
         // The node writes its mark, behind which the script would wait in the network.
         sleep_ms(1000).await;
@@ -357,7 +367,9 @@ fn acquireall_with_a_lost_reply_is_undone_after_reconnecting() {
 fn queue_reports_each_waiters_node_and_wait_time() {
     with_nodes(2, default_config, |world| async move {
         (0..2).for_each(|node_index| world.net.set_max_latency(node_index, 0));
-        let (mut ann, bob, cat) = (connect(&world, 0), connect(&world, 0), connect(&world, 1));
+        let mut ann = connect(&world, 0);
+        let bob = connect(&world, 0);
+        let cat = connect(&world, 1);
         run(&mut ann, "LOCK.ACQUIRE a ann TTL 60000").await;
         // A node's first lock takes longer, because the node joins the roster.
         run(&mut connect(&world, 1), "LOCK.ACQUIRE b dan TTL 1000").await;
@@ -391,7 +403,8 @@ fn queue_reports_each_waiters_node_and_wait_time() {
 #[test]
 fn slow_waits_long_holds_and_deadlocks_are_recorded() {
     with_nodes(1, default_config, |world| async move {
-        let (mut ann, mut bob) = (connect(&world, 0), connect(&world, 0));
+        let mut ann = connect(&world, 0);
+        let mut bob = connect(&world, 0);
         run(&mut ann, "LOCK.ACQUIRE a ann TTL 60000").await;
         assert_eq!(run(&mut bob, "LOCK.ACQUIRE a bob WAIT 400").await, Reply::Nil);
         sleep_ms(600).await;
@@ -446,15 +459,17 @@ fn a_call_that_waits_through_an_outage_is_granted_within_a_second_of_its_end() {
 fn a_polled_ttl_follows_a_repeat_whose_reply_overtakes_the_grant() {
     with_nodes(1, default_config, |world| async move {
         world.net.set_max_latency(0, 5);
-        let (mut ann, mut bob, mut bobs_other) = (connect(&world, 0), connect(&world, 0), connect(&world, 0));
+        let mut ann = connect(&world, 0);
+        let mut bob = connect(&world, 0);
+        let mut bobs_other = connect(&world, 0);
         let mut repeats = 0;
         for round in 0..300 {
             let key = format!("private:{round}");
             run(&mut ann, &format!("LOCK.ACQUIRE {key} ann TTL 60000")).await;
             run(&mut bob, &format!("LOCK.ACQUIRE {key} bob TTL 60000 WAIT 60000 ASYNC")).await;
             sleep_ms(50).await;
-            let (release, repeat) =
-                (format!("LOCK.RELEASE {key} ann"), format!("LOCK.ACQUIREALL 1 {key} bob TTL 5000"));
+            let release = format!("LOCK.RELEASE {key} ann");
+            let repeat = format!("LOCK.ACQUIREALL 1 {key} bob TTL 5000");
             let (_, fences) = tokio::join!(biased; run(&mut ann, &release), async {
                 sleep_ms(round % 8).await;
                 run(&mut bobs_other, &repeat).await

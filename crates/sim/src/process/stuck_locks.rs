@@ -106,7 +106,8 @@ fn readers_do_not_wait_for_the_registration_of_a_restarted_node() {
 fn a_call_that_is_sent_again_has_one_rank_on_all_nodes() {
     with_nodes(2, default_config, |world| async move {
         (0..2).for_each(|node_index| world.net.set_max_latency(node_index, 0));
-        let (mut writer, mut reader) = (connect(&world, 0), connect(&world, 1));
+        let mut writer = connect(&world, 0);
+        let mut reader = connect(&world, 1);
         acquire(&mut reader, "LOCK.ACQUIRE private:k ann SHARED TTL 60000").await;
         acquire(&mut writer, "LOCK.ACQUIRE private:warm-up bob TTL 1").await;
         sleep_ms(1000).await;

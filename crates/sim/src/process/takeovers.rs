@@ -179,7 +179,8 @@ impl Run<'_> {
 
 fn run_seed(seed: u64, is_tracing: bool) -> usize {
     let mut rng = Rng::with_seed(seed);
-    let (node_count, max_latency_ms) = (rng.usize(1..=3), [0, 3, 20][rng.usize(..3)]);
+    let node_count = rng.usize(1..=3);
+    let max_latency_ms = [0, 3, 20][rng.usize(..3)];
     with_world(0, false, |world| async move {
         let mut run =
             Run { world: &world, rng, node_count, max_latency_ms, next_number: 0, locks: Vec::new(), is_tracing };

@@ -29,7 +29,8 @@ pub fn check_guard(change: &Change, run_id: &str) {
 
 /// Acquires and releases a lock, and returns whether it was granted.
 pub async fn try_lock(world: &Rc<Simulation>, node: &Store) -> bool {
-    let (link, key) = (SimulatedLink::to_quorum(world), LockKey::new(0, b"job"));
+    let link = SimulatedLink::to_quorum(world);
+    let key = LockKey::new(0, b"job");
     let attempt = new_attempt(CallId(world.now_us()), "last", MAX_LEASE_MS);
     let result = node.acquire(&link, &key, &attempt, &[], script_context(world), false).await;
     let is_granted = matches!(result, Ok(AcquireScriptReply::Granted(..)));

@@ -207,7 +207,8 @@ impl SimulatedLink {
         checks::count_ties(request, &reply, master.guard_until_ms.get() == self.sim.now_us() / 1000);
         if self.sim.is_verbose && !reply.starts_with(b"-NOSCRIPT") {
             let argv: Vec<_> = args(request).skip(3).filter(|arg| !arg.starts_with(b"lockgate:")).collect();
-            let (index, argv) = (self.sim.started_at.elapsed(), argv.join(&b' '));
+            let index = self.sim.started_at.elapsed();
+            let argv = argv.join(&b' ');
             eprintln!("{index:?} master {}: {} => {}", self.master_index, argv.escape_ascii(), reply.escape_ascii());
         }
         reply
@@ -218,7 +219,8 @@ impl CustomLink for SimulatedLink {
     fn bind_to_server_run(&self) -> Option<BindToRunFuture> {
         let link = self.clone();
         Some(Box::pin(async move {
-            let (sim, master) = (&link.sim, &link.sim.masters[link.master_index]);
+            let sim = &link.sim;
+            let master = &link.sim.masters[link.master_index];
             if link.connection.get().is_none_or(|(_, run_number)| run_number != master.run_number.get()) {
                 let ping = link.call(b"*1\r\n$4\r\nPING\r\n".to_vec()).await;
                 ping.map_err(|error| BindToRunError::Unavailable(error.to_string()))?;
@@ -235,16 +237,19 @@ impl CustomLink for SimulatedLink {
     }
 
     fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
-        let (link, sim) = (self.clone(), self.sim.clone());
+        let link = self.clone();
+        let sim = self.sim.clone();
         let max_delay_us = if sim.chance(30) { 4_000_000 } else { 3000 };
         // With ties, a request takes 0 or 250 ms each way.
         let trip_us = || match sim.scenario.has_ties {
             true => 250_000 * u64::from(sim.chance(60)),
             false => sim.random_range(50, max_delay_us),
         };
-        let (request_delay_us, reply_delay_us) = (trip_us(), trip_us());
-        let (is_lost, runs_first, is_duplicated) =
-            (sim.chance(sim.scenario.lost_per_mille), sim.chance(500), sim.chance(10));
+        let request_delay_us = trip_us();
+        let reply_delay_us = trip_us();
+        let is_lost = sim.chance(sim.scenario.lost_per_mille);
+        let runs_first = sim.chance(500);
+        let is_duplicated = sim.chance(10);
         let run_number = sim.masters[self.master_index].run_number.get();
         Box::pin(async move {
             let master = &sim.masters[link.master_index];
@@ -379,8 +384,9 @@ async fn lock_repeatedly(
     owner: String,
     idle_max_ms: u64,
 ) {
-    let (link, key, mut call) =
-        (SimulatedLink::to_quorum(&sim), LockKey::new(0, b"job"), START_US + sim.random_range(0, 1 << 30));
+    let link = SimulatedLink::to_quorum(&sim);
+    let key = LockKey::new(0, b"job");
+    let mut call = START_US + sim.random_range(0, 1 << 30);
     let any_node = || nodes[sim.rng.borrow_mut().usize(..nodes.len())].clone();
     let mut idle_ms = 0;
     while !sim.faults_disabled.get() {
@@ -393,7 +399,8 @@ async fn lock_repeatedly(
         let lease_ms = sim.random_duration_ms(50, sim.scenario.max_lease_ms);
         let mut attempt = new_attempt(CallId(call), &owner, lease_ms);
         attempt.rank_input.may_queue = sim.scenario.has_waiters;
-        let (sent, before) = (Instant::now(), checker.highest_fence.borrow().clone());
+        let sent = Instant::now();
+        let before = checker.highest_fence.borrow().clone();
         let grant = match store.acquire(&link, &key, &attempt, &[], script_context(&sim), false).await {
             Ok(AcquireScriptReply::Granted(grant, _) | AcquireScriptReply::Repeated(grant, _)) => grant,
             _ => {
@@ -443,7 +450,8 @@ async fn use_lock(
     let mut name = owner.to_owned();
     for _ in 0..sim.random_range(0, 3) {
         tokio::time::sleep(Duration::from_millis(sim.random_duration_ms(0, lease_ms))).await;
-        let (lease_ms, sent) = (sim.random_duration_ms(50, sim.scenario.max_lease_ms), Instant::now());
+        let lease_ms = sim.random_duration_ms(50, sim.scenario.max_lease_ms);
+        let sent = Instant::now();
         match sim.random_range(0, 5) {
             0 => {
                 // EXTEND can shorten the lease, even if its reply is lost.
@@ -455,7 +463,8 @@ async fn use_lock(
                 }
             }
             1 => {
-                let (to, before) = (format!("{name}+"), checker.highest_fence.borrow().clone());
+                let to = format!("{name}+");
+                let before = checker.highest_fence.borrow().clone();
                 let transfer = TransferRequest {
                     from_owner: name.as_bytes(),
                     fence: Some(grant.fence),
@@ -526,7 +535,8 @@ fn new_simulation(seed: u64) -> Rc<Simulation> {
 
 fn new_simulation_with(seed: u64, scenario: Scenario) -> Rc<Simulation> {
     fastrand::seed(seed);
-    let (mut rng, started_at) = (Rng::with_seed(seed), Instant::now());
+    let mut rng = Rng::with_seed(seed);
+    let started_at = Instant::now();
     let count = if rng.bool() { 3 } else { 5 };
     let master = |_| Master {
         server: RefCell::default(),
@@ -560,7 +570,8 @@ fn block_on_paused<T>(future: impl Future<Output = T>) -> T {
 
 /// Starts a node whose clock is skewed and jumps, unless the scenario has ties.
 fn start_node(sim: &Rc<Simulation>, number: usize) -> Rc<Store> {
-    let (started_at, skew) = (sim.started_at, Arc::new(AtomicI64::new(0)));
+    let started_at = sim.started_at;
+    let skew = Arc::new(AtomicI64::new(0));
     let clock = WallClock::new({
         let skew = skew.clone();
         move || {
@@ -587,7 +598,8 @@ fn start_node(sim: &Rc<Simulation>, number: usize) -> Rc<Store> {
 }
 
 fn spawn_guard_review(sim: &Rc<Simulation>, node: &Rc<Store>) {
-    let (node, link) = (node.clone(), SimulatedLink::to_quorum(sim));
+    let node = node.clone();
+    let link = SimulatedLink::to_quorum(sim);
     let lock_keys = LockKeySettings { is_rule_key: &|_| false, max_owner_bytes: &|| 1024 };
     tokio::task::spawn_local(async move { node.guard_review().run(|_| link.clone(), 0, lock_keys).await });
 }
@@ -631,7 +643,8 @@ fn each_seed(default_seeds: u64, run_seed: impl Fn(u64) -> u64) {
         Some(seed) => seed..seed + 1,
         None => first..first + env_number("LOCKGATE_SEEDS").unwrap_or(default_seeds),
     };
-    let (mut grant_count, mut failed) = (0, Vec::new());
+    let mut grant_count = 0;
+    let mut failed = Vec::new();
     for seed in seeds.clone() {
         match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run_seed(seed))) {
             Ok(count) => grant_count += count,
@@ -676,7 +689,9 @@ fn run_concurrent_bootstrap(seed: u64) -> u64 {
         assert!(grant_count > 0, "the lock was never granted");
         // Every master must be eligible by this point, so locking works without any minority.
         tokio::time::sleep(Duration::from_secs(10)).await;
-        let (max_minority, store, count) = ((sim.masters.len() - 1) / 2, store(3), sim.masters.len());
+        let max_minority = (sim.masters.len() - 1) / 2;
+        let store = store(3);
+        let count = sim.masters.len();
         for first in 0..count {
             let until = Instant::now() + Duration::from_secs(60);
             (first..first + max_minority).for_each(|index| sim.masters[index % count].unavailable_until.set(until));
@@ -713,7 +728,8 @@ fn a_value_left_on_one_master_is_not_a_lock() {
         for (owner, meta) in
             ["w1", "w2", "w3", "w4", "w5"].into_iter().flat_map(|owner| metas.map(|meta| (owner, meta)))
         {
-            let (mut attempt, key) = (new_attempt(CallId(7), owner, MAX_LEASE_MS), LockKey::new(0, b"job"));
+            let mut attempt = new_attempt(CallId(7), owner, MAX_LEASE_MS);
+            let key = LockKey::new(0, b"job");
             if let ValueSpec::Lock { meta: attempt_meta, .. } = &mut attempt.value_spec {
                 *attempt_meta = meta.into();
             }
@@ -730,12 +746,11 @@ fn a_value_left_on_one_master_is_not_a_lock() {
 #[test]
 fn a_step_waits_while_a_majority_has_not_answered_the_previous_one() {
     block_on_paused(async {
-        let (sim, quorum, key) = (
-            new_simulation(0),
-            lockgate_store::Store::new("n".into(), WallClock::default(), 60_000).quorum().clone(),
-            LockKey::new(0, b"job"),
-        );
-        let (all, max_minority) = (SimulatedLink::to_quorum(&sim), (sim.masters.len() - 1) / 2);
+        let sim = new_simulation(0);
+        let quorum = lockgate_store::Store::new("n".into(), WallClock::default(), 60_000).quorum().clone();
+        let key = LockKey::new(0, b"job");
+        let all = SimulatedLink::to_quorum(&sim);
+        let max_minority = (sim.masters.len() - 1) / 2;
         for (silent, waits_s) in [(max_minority, 0), (max_minority + 1, 1)] {
             let pending: PendingReplies = (0..silent)
                 .map(|index| -> Pin<Box<dyn Future<Output = MasterIndexAndReply>>> {
@@ -758,8 +773,10 @@ fn a_step_waits_while_a_majority_has_not_answered_the_previous_one() {
 #[test]
 fn a_client_write_reaches_every_master_and_gets_one_reply() {
     block_on_paused(async {
-        let (sim, key) = (new_simulation(0), LockKey::new(0, b"job"));
-        let (store, all) = (Store::new("n".into(), WallClock::new(|| START_US), 1000), SimulatedLink::to_quorum(&sim));
+        let sim = new_simulation(0);
+        let key = LockKey::new(0, b"job");
+        let store = Store::new("n".into(), WallClock::new(|| START_US), 1000);
+        let all = SimulatedLink::to_quorum(&sim);
         let send = async |argv: &[&str]| {
             let mut request = Vec::new();
             encode_command(argv, &mut request);
@@ -804,8 +821,10 @@ fn fences_increase_even_if_master_clocks_jump() {
 #[test]
 fn a_repeat_that_sees_its_own_value_in_a_late_vote_is_not_granted_after_its_lease() {
     block_on_paused(async {
-        let (sim, key) = (new_simulation(0), LockKey::new(0, b"job"));
-        let (node, all) = (start_node(&sim, 0), SimulatedLink::to_quorum(&sim));
+        let sim = new_simulation(0);
+        let key = LockKey::new(0, b"job");
+        let node = start_node(&sim, 0);
+        let all = SimulatedLink::to_quorum(&sim);
         let attempt = new_attempt(CallId(7), "ann", 1000);
         let first = node.acquire(&all, &key, &attempt, &[], script_context(&sim), false).await;
         assert!(matches!(first, Ok(AcquireScriptReply::Granted(..))), "{first:?}");
@@ -854,8 +873,10 @@ fn invariants_hold_with_equal_fences_and_guard_boundaries() {
 #[test]
 fn a_batch_runs_its_calls_in_order_on_a_majority() {
     block_on_paused(async {
-        let (sim, key) = (new_simulation(0), LockKey::new(0, b"job"));
-        let (store, all) = (Store::new("n".into(), WallClock::new(|| START_US), 1000), SimulatedLink::to_quorum(&sim));
+        let sim = new_simulation(0);
+        let key = LockKey::new(0, b"job");
+        let store = Store::new("n".into(), WallClock::new(|| START_US), 1000);
+        let all = SimulatedLink::to_quorum(&sim);
         sim.faults_disabled.set(true);
         let [ann, bob] = [(1, "ann"), (2, "bob")].map(|(call, owner)| new_attempt(CallId(call), owner, 60_000));
         let calls =

@@ -8,7 +8,9 @@ const LEASE_MS: u64 = 15_000;
 fn run_restarts(seed: u64) -> u64 {
     block_on_paused(async move {
         let sim = new_simulation_with(seed, Scenario { guard_ms: 7_200_000, reviews_guards: true, ..SHORT_SCENARIO });
-        let (node, link, key) = (start_node(&sim, 0), SimulatedLink::to_quorum(&sim), LockKey::new(0, b"job"));
+        let node = start_node(&sim, 0);
+        let link = SimulatedLink::to_quorum(&sim);
+        let key = LockKey::new(0, b"job");
         spawn_guard_review(&sim, &node);
         assert!(checks::try_lock(&sim, &node).await);
         let without_lock: Vec<Snapshot> =
@@ -18,7 +20,8 @@ fn run_restarts(seed: u64) -> u64 {
         for index in &order[..order.len() / 2] {
             sim.masters[*index].unavailable_until.set(Instant::now() + Duration::from_millis(100));
         }
-        let (attempt, held_until) = (new_attempt(CallId(1), "ann", LEASE_MS), valid_until(Instant::now(), LEASE_MS));
+        let attempt = new_attempt(CallId(1), "ann", LEASE_MS);
+        let held_until = valid_until(Instant::now(), LEASE_MS);
         let first = node.acquire(&link, &key, &attempt, &[], script_context(&sim), false).await;
         assert!(matches!(first, Ok(AcquireScriptReply::Granted(..))), "{first:?}");
         sim.rng.borrow_mut().shuffle(&mut order);

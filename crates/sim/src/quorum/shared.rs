@@ -21,7 +21,8 @@ const HOLDS_PER_READER: u64 = 12;
 type OwnersByFence = RefCell<BTreeMap<u64, String>>;
 
 async fn read_repeatedly(sim: Rc<Simulation>, store: Rc<Store>, reader: usize, owners: Rc<OwnersByFence>) {
-    let (link, key) = (SimulatedLink::to_quorum(&sim), LockKey::new(0, b"job"));
+    let link = SimulatedLink::to_quorum(&sim);
+    let key = LockKey::new(0, b"job");
     for number in 0..HOLDS_PER_READER {
         let owner = format!("r{reader}-{number}");
         let mut attempt = new_attempt(CallId(START_US + number), &owner, MAX_LEASE_MS);
@@ -43,7 +44,8 @@ async fn read_repeatedly(sim: Rc<Simulation>, store: Rc<Store>, reader: usize, o
 fn concurrent_shared_holds_get_distinct_growing_fences() {
     each_seed(20, |seed| {
         block_on_paused(async move {
-            let (sim, owners) = (new_simulation(seed), Rc::<OwnersByFence>::default());
+            let sim = new_simulation(seed);
+            let owners = Rc::<OwnersByFence>::default();
             sim.faults_disabled.set(seed % 2 == 0);
             let read = |reader| read_repeatedly(sim.clone(), start_node(&sim, reader), reader, owners.clone());
             for reader in Vec::from_iter((0..READERS).map(read).map(tokio::task::spawn_local)) {

@@ -69,7 +69,8 @@ impl ClusterView {
 
     /// Takes in what `sender` says about itself. A slot goes to the claimant with the higher configuration epoch.
     pub fn hear(&mut self, sender: &ClusterView) {
-        let (from, member) = (sender.myself, sender.members[&sender.myself]);
+        let from = sender.myself;
+        let member = sender.members[&sender.myself];
         *self.member(from) = member;
         sender.owners.keys().for_each(|first| self.split_at(*first));
         for (first, owner) in &mut self.owners {
@@ -146,7 +147,8 @@ impl ClusterView {
     }
 
     fn nodes(&self) -> String {
-        let (mut text, ranges) = (String::new(), self.ranges());
+        let mut text = String::new();
+        let ranges = self.ranges();
         for (&server, member) in &self.members {
             let _ = write!(
                 text,

@@ -102,7 +102,8 @@ impl Engine {
         lua.scope(|scope| {
             for (name, raises) in [("call", true), ("pcall", false)] {
                 let redis_call = scope.create_function(move |lua, words: MultiValue| {
-                    let (mut bytes, mut ranges) = (Vec::with_capacity(256), Vec::with_capacity(words.len()));
+                    let mut bytes = Vec::with_capacity(256);
+                    let mut ranges = Vec::with_capacity(words.len());
                     for word in &words {
                         let start = bytes.len();
                         append_arg(word, &mut bytes)?;

@@ -280,7 +280,8 @@ impl Network {
     }
 
     fn wake_connections(&self, index: ServerIndex) {
-        let (master, successor) = (self.hosts[index].server.borrow(), self.successor.borrow());
+        let master = self.hosts[index].server.borrow();
+        let successor = self.successor.borrow();
         for (&client, connection) in self.hosts[index].connections.borrow().iter() {
             if !master.is_idle(client) && !successor.as_ref().is_some_and(|next| next.server.is_idle(client)) {
                 connection.output_ready.notify_one();
@@ -346,7 +347,8 @@ impl Network {
     }
 
     fn record_stall(&self, server: ServerIndex, node_index: Option<NodeIndex>, is_stalled: bool) {
-        let (mut stalls, now_us) = (self.stalls.borrow_mut(), self.unix_us());
+        let mut stalls = self.stalls.borrow_mut();
+        let now_us = self.unix_us();
         let same = stalls.iter_mut().filter(|stall| (stall.server, stall.node_index) == (server, node_index));
         same.for_each(|stall| stall.until_us = stall.until_us.min(now_us));
         stalls.extend(is_stalled.then_some(Stall { server, node_index, from_us: now_us, until_us: u64::MAX }));
@@ -446,7 +448,8 @@ impl Network {
     async fn delay(&self, node_index: NodeIndex, server: ServerIndex) {
         let conditions = self.conditions(node_index);
         let (yields, ms) = {
-            let (mut rng, max_ms) = (self.rng.borrow_mut(), conditions.max_latency_ms.get());
+            let mut rng = self.rng.borrow_mut();
+            let max_ms = conditions.max_latency_ms.get();
             let ms = match rng.u8(..20) {
                 0..12 => 0,
                 12..17 => rng.u64(0..=max_ms.min(3)),

@@ -40,7 +40,9 @@ impl SentinelView {
 
     /// Its message on `__sentinel__:hello`.
     pub fn hello(&self) -> String {
-        let (port, id, epoch) = (port_of(self.myself), id_of(self.myself), self.config_epoch);
+        let port = port_of(self.myself);
+        let id = id_of(self.myself);
+        let epoch = self.config_epoch;
         format!("{HOST},{port},{id},{epoch},{MASTER_NAME},{HOST},{},{epoch}", port_of(self.master()))
     }
 

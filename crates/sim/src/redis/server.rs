@@ -487,7 +487,8 @@ impl Server {
                 let mut encoded = Vec::new();
                 reply.iter().for_each(|reply| reply.encode(Resp::V2, &mut encoded));
                 let reply = encoded.escape_ascii().to_string().replace("\\r\\n", " ");
-                let (at_us, index) = (self.now_us % 1_000_000_000, self.index);
+                let at_us = self.now_us % 1_000_000_000;
+                let index = self.index;
                 eprintln!("{at_us:>10}   {client} asks server {index}: {} => {reply:.2000}", words.join(" "));
             }
             let Some(state) = self.clients.get_mut(&client) else { return false };
@@ -647,7 +648,8 @@ impl Server {
 
     fn reset_client(&mut self, client: u64) -> Option<Reply> {
         let state = self.clients.get_mut(&client)?;
-        let (input, output) = (std::mem::take(&mut state.input), std::mem::take(&mut state.output));
+        let input = std::mem::take(&mut state.input);
+        let output = std::mem::take(&mut state.output);
         *state = Client { node_index: state.node_index, input, output, ..Client::default() };
         self.tracked.values_mut().for_each(|clients| _ = clients.remove(&client));
         Some(Reply::Simple("RESET".into()))
@@ -777,7 +779,8 @@ impl Server {
     }
 
     fn read_command(&mut self, client: u64, name: &[u8], args: &[&[u8]]) -> Result<Reply, Reply> {
-        let (now_us, db) = (self.now_us, self.db_of(client));
+        let now_us = self.now_us;
+        let db = self.db_of(client);
         let data = self.databases.entry(db).or_default();
         Ok(match (name, args) {
             (b"GET", [key]) => {
@@ -821,7 +824,9 @@ impl Server {
     }
 
     fn write_command(&mut self, client: u64, name: &[u8], args: &[&[u8]]) -> Result<Reply, Reply> {
-        let (now_us, cause, db) = (self.now_us, ChangeCause::Client(client), self.db_of(client));
+        let now_us = self.now_us;
+        let cause = ChangeCause::Client(client);
+        let db = self.db_of(client);
         let data = self.databases.entry(db).or_default();
         Ok(match (name, args) {
             (b"SET", [key, value, options @ ..]) => return self.set(client, db, key, value, options),
@@ -859,8 +864,8 @@ impl Server {
                 Reply::Integer(before + 1)
             }
             (b"APPEND", [key, text]) => {
-                let (whole, expires_at_ms) =
-                    ([data.get_string(key)?.unwrap_or_default(), text].concat(), data.expires_at_ms(key).flatten());
+                let whole = [data.get_string(key)?.unwrap_or_default(), text].concat();
+                let expires_at_ms = data.expires_at_ms(key).flatten();
                 data.set(key, &whole, expires_at_ms);
                 self.invalidate(db, key);
                 Reply::Integer(whole.len() as i64)
@@ -926,8 +931,12 @@ impl Server {
 
     fn set(&mut self, client: u64, db: Db, key: &[u8], value: &[u8], options: &[&[u8]]) -> Result<Reply, Reply> {
         let syntax = || Reply::Error("ERR syntax error".into());
-        let (now_ms, data) = (self.now_us / 1000, self.databases.entry(db).or_default());
-        let (mut expires_at_ms, mut is_nx, mut is_xx, mut is_get) = (None, false, false, false);
+        let now_ms = self.now_us / 1000;
+        let data = self.databases.entry(db).or_default();
+        let mut expires_at_ms = None;
+        let mut is_nx = false;
+        let mut is_xx = false;
+        let mut is_get = false;
         let mut options = options.iter();
         while let Some(option) = options.next() {
             let mut time =
@@ -1074,7 +1083,8 @@ impl Server {
             Some(StoredValue::Text(text)) => Some(text.clone()),
             _ => None,
         };
-        let (before, after) = (text(before.as_ref()), text(self.databases.get(&db).and_then(|data| data.get(key))));
+        let before = text(before.as_ref());
+        let after = text(self.databases.get(&db).and_then(|data| data.get(key)));
         if before.is_some() || after.is_some() {
             self.push_change(db, key, (before, after), cause);
         }

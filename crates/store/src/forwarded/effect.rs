@@ -95,7 +95,9 @@ pub struct ObservedKey {
 
 impl ObservedKey {
     pub fn unread(key: LockKey) -> ObservedKey {
-        let (before, after, form) = (KeyRead::Nothing, KeyRead::Nothing, ReadForm::Any);
+        let before = KeyRead::Nothing;
+        let after = KeyRead::Nothing;
+        let form = ReadForm::Any;
         ObservedKey {
             key,
             before,
@@ -184,7 +186,8 @@ impl ObservedWrite {
 
     /// What the reads without a number show about each key.
     pub(super) fn parse_probes(&self, before: ReadReplies, after: ReadReplies) -> Vec<WriteEffect> {
-        let (mut before, mut after) = (before.0.into_iter(), after.0.into_iter());
+        let mut before = before.0.into_iter();
+        let mut after = after.0.into_iter();
         let parse = |key: &ObservedKey| {
             let mut effect = WriteEffect::default();
             effect.before = key.before.parse(&self.tokens, &mut before, &mut effect.denial);

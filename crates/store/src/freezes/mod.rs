@@ -42,7 +42,8 @@ pub struct Freezes {
 impl Freezes {
     pub(crate) fn new(clock: Arc<FenceAllocator>) -> Freezes {
         let (set, may_have_active, sync_waiters, sync_requested) = Default::default();
-        let (recent, is_loaded) = (RecentFreezes::new(Instant::now()), AtomicBool::new(true));
+        let recent = RecentFreezes::new(Instant::now());
+        let is_loaded = AtomicBool::new(true);
         Freezes { set, may_have_active, recent, is_loaded, clock, sync_waiters, sync_requested }
     }
 
@@ -113,7 +114,8 @@ impl Freezes {
 
     /// Returns the result.
     pub fn merge(&self, other: &FreezeSet) -> FreezeSet {
-        let (mut set, now_us) = (self.set.write(), self.now_us());
+        let mut set = self.set.write();
+        let now_us = self.now_us();
         set.merge(other, now_us);
         self.may_have_active.store(set.active(now_us).next().is_some(), Ordering::Release);
         set.clone()

@@ -62,7 +62,8 @@ mod tests {
     fn a_freeze_counts_only_for_its_keys_and_for_calls_that_arrived_before_its_last_use() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let (recent, key) = (RecentFreezes::new(start), LockKey::new(0, b"ab"));
+        let recent = RecentFreezes::new(start);
+        let key = LockKey::new(0, b"ab");
         let freeze = |pattern: &str| Freeze {
             since_us: 0,
             until_us: 1,

@@ -84,7 +84,8 @@ impl FreezeSet {
                 [*since_us, *until_us, u64::from(*db)].map(|number| number.to_string().into_bytes());
             [since, until, db, pattern.clone(), reason.clone(), user.clone()]
         });
-        let (fields, mut out) = (fields.collect::<Vec<_>>(), Vec::new());
+        let fields = fields.collect::<Vec<_>>();
+        let mut out = Vec::new();
         encode_command(&fields.iter().map(Vec::as_slice).collect::<Vec<_>>(), &mut out);
         out
     }
@@ -93,12 +94,11 @@ impl FreezeSet {
     pub fn decode(bytes: &[u8]) -> FreezeSet {
         let array = decode(bytes).unwrap_or(Value::Null);
         let freezes = array.as_array().unwrap_or_default().as_chunks::<FIELDS>().0.iter().filter_map(|fields| {
-            let (number, bytes) = (
-                |at: usize| fields[at].as_str()?.parse::<u64>().ok(),
-                |at: usize| fields[at].as_bytes().map(<[u8]>::to_vec),
-            );
-            let (since_us, until_us, db) =
-                (number(0).filter(|since| *since < 1 << 62)?, number(1)?, number(2)?.try_into().ok()?);
+            let number = |at: usize| fields[at].as_str()?.parse::<u64>().ok();
+            let bytes = |at: usize| fields[at].as_bytes().map(<[u8]>::to_vec);
+            let since_us = number(0).filter(|since| *since < 1 << 62)?;
+            let until_us = number(1)?;
+            let db = number(2)?.try_into().ok()?;
             Some(Freeze { since_us, until_us, db, pattern: bytes(3)?, reason: bytes(4)?, user: bytes(5)? })
         });
         FreezeSet(freezes.map(|freeze| ((freeze.db, freeze.pattern.clone()), freeze)).collect())
@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_thaw_wins_even_from_a_clock_that_is_behind() {
-        let (frozen, key) = (set_of(freeze("a*", 1000, Freeze::NO_END)), LockKey::new(0, b"ab"));
+        let frozen = set_of(freeze("a*", 1000, Freeze::NO_END));
+        let key = LockKey::new(0, b"ab");
         assert!(frozen.find(&key, 10).is_some() && frozen.find(&LockKey::new(1, b"ab"), 10).is_none());
         let mut thawed = frozen.change(freeze("a*", 10, 10));
         thawed.merge(&frozen, 10);
@@ -138,13 +139,14 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn the_order_of_merges_does_not_matter(changes in prop::collection::vec(("[ab]", 1..5u64, 0..3u64), 0..8)) {
-            let changes: Vec<_> = changes.iter().map(|(pattern, since, length)| set_of(freeze(pattern, *since, since + length))).collect();
-            let (mut forward, mut backward) = (FreezeSet::default(), FreezeSet::default());
-            changes.iter().for_each(|change| forward.merge(change, 3));
-            changes.iter().rev().for_each(|change| backward.merge(&FreezeSet::decode(&change.encode()), 3));
-            prop_assert_eq!(forward, backward);
+            #[test]
+            fn the_order_of_merges_does_not_matter(changes in prop::collection::vec(("[ab]", 1..5u64, 0..3u64), 0..8)) {
+                let changes: Vec<_> = changes.iter().map(|(pattern, since, length)| set_of(freeze(pattern, *since, since + length))).collect();
+                let mut forward = FreezeSet::default();
+    let mut backward = FreezeSet::default();
+                changes.iter().for_each(|change| forward.merge(change, 3));
+                changes.iter().rev().for_each(|change| backward.merge(&FreezeSet::decode(&change.encode()), 3));
+                prop_assert_eq!(forward, backward);
+            }
         }
-    }
 }

@@ -25,7 +25,8 @@ impl FreezeStore<'_> {
             let waiters = std::mem::take(&mut *self.0.freezes.sync_waiters.lock());
             let masters = caller.quorum_callers().unwrap_or(std::slice::from_ref(caller));
             let mut pending: FuturesUnordered<_> = masters.iter().map(|master| self.sync_master(master)).collect();
-            let (mut missing, mut last_failure) = (masters.len() / 2 + 1, Ok(()));
+            let mut missing = masters.len() / 2 + 1;
+            let mut last_failure = Ok(());
             while (1..=pending.len()).contains(&missing)
                 && let Some(outcome) = pending.next().await
             {

@@ -387,7 +387,8 @@ mod tests {
 
     #[test]
     fn reply_from_an_epoch_that_the_node_has_left_is_not_acknowledged() {
-        let (leases, key) = (LeaseRegistry::new(1 << 20, 60_000, RecordRules::default()), LockKey::new(0, b"k"));
+        let leases = LeaseRegistry::new(1 << 20, 60_000, RecordRules::default());
+        let key = LockKey::new(0, b"k");
         let gate = leases.gate().expect("recovery is on");
         let epoch = gate.epoch(&Address::Tcp { host: "upstream".into(), port: 6379 }, MasterIdentity::default());
         let receipt = Receipt {

@@ -132,7 +132,8 @@ impl<S: PermitSource + ?Sized> GrantGate<S> {
     pub fn update<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
         let mut state = self.state.lock();
         state.record_leases(self.used_steps.swap(0, Ordering::SeqCst), self.now());
-        let (result, now) = (change(&mut state), self.now());
+        let result = change(&mut state);
+        let now = self.now();
         #[cfg(feature = "testing")]
         if self.ends_guards_at_once.load(Ordering::Relaxed) {
             state.end_guards();

@@ -44,16 +44,18 @@ impl<'a> QuorumKey<'a> {
         arrival_us: u64,
     ) -> Result<AcquireScriptReply> {
         let GrantInput { key, offered_waiters, context, .. } = *input;
-        let (is_set_nx, may_queue) = (attempt.value_spec.is_set_nx(), attempt.rank_input.may_queue);
-        let (is_lock, at_ms) = (input.is_rule_key || is_set_nx, context.sent_at_us / 1000);
+        let is_set_nx = attempt.value_spec.is_set_nx();
+        let may_queue = attempt.rank_input.may_queue;
+        let is_lock = input.is_rule_key || is_set_nx;
+        let at_ms = context.sent_at_us / 1000;
         let requester = InMemoryWaiter::from_attempt(attempt, context, arrival_us);
         if !attempt.value_spec.mode().is_exclusive() {
             self.quorum.shared.groups.insert(key);
         }
         let mut retries = 0;
         loop {
-            let (had_seen_group, is_holder) =
-                (self.quorum.has_seen_group(key), self.quorum.is_holder(key, attempt).await?);
+            let had_seen_group = self.quorum.has_seen_group(key);
+            let is_holder = self.quorum.is_holder(key, attempt).await?;
             let mut waiters =
                 GrantCandidates::new(offered_waiters, self.key_guard.state().best_local_waiter.as_ref(), context);
             let ahead = waiters.best_if_ahead_of(&requester).filter(|_| !is_holder);
@@ -198,7 +200,8 @@ impl<'a> QuorumKey<'a> {
     }
 
     pub async fn hand_over(&mut self, input: &GrantInput<'_>, task: &HandOverTask) -> Result<HandOverScriptReply> {
-        let (key, is_lock) = (input.key, input.treats_any_value_as_lock());
+        let key = input.key;
+        let is_lock = input.treats_any_value_as_lock();
         let mut waiters = GrantCandidates::new(
             input.offered_waiters,
             self.key_guard.state().best_local_waiter.as_ref(),
@@ -229,7 +232,8 @@ impl<'a> QuorumKey<'a> {
         let next = waiters.best().map(|best| LockWrite::for_waiter(best, self.node(), input.context.sent_at_us / 1000));
         let turn = Some(Turn::for_waiters(waiters.best(), waiters.second()));
         // A ballot is about one hold of a group.
-        let (is_undo, has_seen_group) = (matches!(task, HandOverTask::Undo(_)), self.quorum.has_seen_group(key));
+        let is_undo = matches!(task, HandOverTask::Undo(_));
+        let has_seen_group = self.quorum.has_seen_group(key);
         let mut result =
             self.end_hold_and_write(target, is_lock, next.as_ref().filter(|_| !is_undo || !has_seen_group), turn).await;
         if result.grant.is_none() && is_undo && (has_seen_group || result.votes.most_common_hold().is_none()) {

@@ -100,7 +100,8 @@ impl QuorumKey<'_> {
 
     /// Releases a newly acquired lock, or restores the previous value of one that the owner already held.
     async fn undo_acquire(&mut self, AcquiredKey { lock, previous_lease_left_ms }: &AcquiredKey, lease_ms: u64) {
-        let (value, previous) = (&*lock.grant.value, lock.previous_value.as_deref());
+        let value = &*lock.grant.value;
+        let previous = lock.previous_value.as_deref();
         let step = match previous {
             Some(previous) if previous == value => return,
             Some(previous) => VoteRequest::restore_value(

@@ -65,14 +65,16 @@ impl QuorumMasters {
         targets: &[usize],
         request: impl AsyncFn(usize, LinkCaller) -> RawReply + 'static,
     ) -> PendingReplies {
-        let (request, pending) = (Rc::new(request), PendingReplies::new());
+        let request = Rc::new(request);
+        let pending = PendingReplies::new();
         for index in (0..self.count()).filter(|index| targets.contains(index)) {
             let token = self
                 .in_flight_counters
                 .get(index)
                 .filter(|token| Arc::strong_count(token) <= MAX_IN_FLIGHT_PER_MASTER)
                 .cloned();
-            let (request, master) = (request.clone(), self.callers[index].clone());
+            let request = request.clone();
+            let master = self.callers[index].clone();
             pending.push(Box::pin(async move {
                 let Some(status) = token else { return (index, Err(CallError::Unavailable("no reply".into()))) };
                 let reply = request(index, master).await;

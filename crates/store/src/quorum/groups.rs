@@ -58,7 +58,8 @@ impl QuorumCaller {
 
     /// Whether the owner of `attempt` holds a lock on which this node has seen a group. Its repeat then passes all waiters.
     pub(super) async fn is_holder(&self, key: &LockKey, attempt: &AcquireAttempt) -> Result<bool> {
-        let (owner, wanted) = (attempt.value_spec.display_owner(), attempt.value_spec.mode());
+        let owner = attempt.value_spec.display_owner();
+        let wanted = attempt.value_spec.mode();
         if attempt.value_spec.is_set_nx() || !self.has_seen_group(key) {
             return Ok(false);
         }
@@ -81,8 +82,8 @@ impl QuorumCaller {
         }
         let (script, args) = self.read_group_script(key, HoldSelection::Some(HOLDERS_MAX));
         let run = async move |_, master: LinkCaller| script.run_with_encoded_args(&master, &args).await;
-        let (mut pending, mut votes) =
-            (self.masters.send(ALL_MASTERS, run), Votes::new(self.masters.count(), ALL_MASTERS));
+        let mut pending = self.masters.send(ALL_MASTERS, run);
+        let mut votes = Votes::new(self.masters.count(), ALL_MASTERS);
         let found = RefCell::new(FastMap::<_, Vec<HeldLock>>::default());
         let record = |votes: &mut Votes, (index, reply): MasterIndexAndReply| {
             let read = reply.as_ref().ok().and_then(|raw| LockHolds::parse(&Reply::parse(raw)?).ok());

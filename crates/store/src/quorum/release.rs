@@ -21,7 +21,8 @@ impl QuorumKey<'_> {
         let mut waiters =
             GrantCandidates::new(offered_waiters, self.key_guard.state().best_local_waiter.as_ref(), context);
         let next = waiters.best().map(|best| LockWrite::for_waiter(best, self.node(), context.sent_at_us / 1000));
-        let (quorum, turn) = (&self.quorum.shared, Some(Turn::for_waiters(waiters.best(), waiters.second())));
+        let quorum = &self.quorum.shared;
+        let turn = Some(Turn::for_waiters(waiters.best(), waiters.second()));
         let target = |fence| {
             let sender_and_max_fence = (&*quorum.node, quorum.fences.max_seen_fence());
             TargetHold::Hold(HoldSelector { owner, fence, sender_and_max_fence })
@@ -47,8 +48,8 @@ impl QuorumKey<'_> {
         }
         let votes = &result.votes;
         self.remember_ended_token(votes);
-        let (matched, other_holds) =
-            (votes.count_in_state(HoldState::Matched), votes.count_in_state(HoldState::OtherHold));
+        let matched = votes.count_in_state(HoldState::Matched);
+        let other_holds = votes.count_in_state(HoldState::OtherHold);
         if !votes.has_majority_voted() {
             return Err(result.to_error(key));
         }

@@ -62,7 +62,8 @@ impl QuorumCaller {
         agrees: impl Fn(&[u8]) -> bool + 'static,
         has_mismatch: bool,
     ) {
-        let (quorum, mut differs) = (self.clone(), has_mismatch);
+        let quorum = self.clone();
+        let mut differs = has_mismatch;
         tokio::task::spawn_local(async move {
             while let Some((_, response)) = late.next().await {
                 differs |= response.is_ok_and(|response| !agrees(&response));

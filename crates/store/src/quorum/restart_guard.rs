@@ -32,7 +32,9 @@ pub(super) struct RestartRecord {
 impl RestartRecord {
     pub fn parse(text: &[u8]) -> Option<RestartRecord> {
         let mut fields = std::str::from_utf8(text).ok()?.split(' ');
-        let (run_id, guard_end_ms, is_new) = (fields.next()?.to_owned(), fields.next()?.parse().ok()?, fields.next()?);
+        let run_id = fields.next()?.to_owned();
+        let guard_end_ms = fields.next()?.parse().ok()?;
+        let is_new = fields.next()?;
         let bootstrap_run_ids = fields.filter(|run| *run != UNKNOWN_RUN_ID).map(str::to_owned).collect();
         Some(RestartRecord { run_id, guard_end_ms, is_new_master: is_new == "1", bootstrap_run_ids })
     }
@@ -113,7 +115,8 @@ impl RestartGuard {
             };
             !was_record_deleted(*index, &seen, &new_runs) || new_runs[*index].as_deref().is_some_and(is_exempt)
         });
-        let (list, guard_ms) = (founder_run_ids.join(" "), self.duration_ms.load(Ordering::Relaxed));
+        let list = founder_run_ids.join(" ");
+        let guard_ms = self.duration_ms.load(Ordering::Relaxed);
         let runs_in_use = self.used_run_ids.clone();
         let pending = masters.send_with_run_id(&targets, async move |index, master, run| {
             if new_runs[index].as_ref().is_none_or(|voted_run| voted_run.as_bytes() != run_id_or_placeholder(&run)) {

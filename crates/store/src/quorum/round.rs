@@ -132,10 +132,13 @@ impl QuorumCaller {
     /// Sends a vote request for `key` to each master in `targets`.
     pub fn send_vote_request(&self, targets: &[usize], key: &LockKey, step: VoteRequest<'_>) -> PendingReplies {
         let RestartGuard { duration_ms, used_run_ids } = &self.shared.restart_guard;
-        let (guard_ms, runs_in_use) = (duration_ms.load(Ordering::Relaxed), used_run_ids.clone());
+        let guard_ms = duration_ms.load(Ordering::Relaxed);
+        let runs_in_use = used_run_ids.clone();
         let encoded = step.encode(key, guard_ms, (&self.shared.node, &self.shared.turns));
-        let (db, writes) = (key.db, step.new_value.is_some());
-        let (node, subject) = (self.shared.node.clone(), step.group_subject(key, self.has_seen_group(key)));
+        let db = key.db;
+        let writes = step.new_value.is_some();
+        let node = self.shared.node.clone();
+        let subject = step.group_subject(key, self.has_seen_group(key));
         self.masters.send_with_run_id(targets, async move |index, master, run| {
             let mut args = encoded.args_for_master(run_id_or_placeholder(&run), restart_guard_left_ms(guard_ms, &run));
             if let Some((key, options)) = &subject {
@@ -154,12 +157,12 @@ impl QuorumCaller {
 
     /// Sends a vote request, and collects the masters' votes until the result is certain.
     pub async fn run_vote(&self, targets: &[usize], key: &LockKey, step: VoteRequest<'_>) -> VotesAndPendingReplies {
-        let (mut pending, mut votes) =
-            (self.send_vote_request(targets, key, step), Votes::new(self.masters.count(), targets));
+        let mut pending = self.send_vote_request(targets, key, step);
+        let mut votes = Votes::new(self.masters.count(), targets);
         let record =
             |votes: &mut Votes, (index, reply): MasterIndexAndReply| votes.0[index] = Some(parse_vote_reply(reply));
-        let (is_decided, can_conclude) =
-            (|votes: &Votes| step.is_decided(votes), |votes: &Votes| step.can_conclude(votes));
+        let is_decided = |votes: &Votes| step.is_decided(votes);
+        let can_conclude = |votes: &Votes| step.can_conclude(votes);
         self.masters.collect_votes((&mut votes, &mut pending), record, is_decided, can_conclude).await;
         self.note_groups(key, &votes);
         (votes, pending)
@@ -177,7 +180,9 @@ impl QuorumCaller {
             guard.state().unsettled_requests.push(settled_rx);
         }
         let Some(state) = self.shared.key_mutexes.shared_key_state(&guard.key) else { return };
-        let (quorum, key, value) = (self.clone(), guard.key.clone(), value.to_vec());
+        let quorum = self.clone();
+        let key = guard.key.clone();
+        let value = value.to_vec();
         tokio::task::spawn_local(async move {
             let mut written = Vec::new();
             let mut late = Votes::new(quorum.masters.count(), ALL_MASTERS);
@@ -208,7 +213,8 @@ impl QuorumCaller {
     /// Remembers the `value` of a failed write, which some masters may have stored without replying, and deletes it in the background.
     pub fn track_unconfirmed_write(&self, key: &LockKey, value: Arc<[u8]>, lease_ms: Option<u64>) {
         self.shared.unconfirmed_writes.insert(key, value.clone(), lease_ms);
-        let (quorum, key) = (self.clone(), key.clone());
+        let quorum = self.clone();
+        let key = key.clone();
         tokio::task::spawn_local(async move { quorum.undo_write(ALL_MASTERS, &key, &value).await });
     }
 

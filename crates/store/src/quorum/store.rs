@@ -50,7 +50,8 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
                 (HandOverTask::Confirm { claim, .. }, true) => Some(HandOverTask::Undo(claim.clone())),
                 _ => self.shared.fences.undo_task_for_stale_claim(task),
             };
-            let (task, input) = (replacement.as_ref().unwrap_or(task), self.without_waiters_if_frozen(input));
+            let task = replacement.as_ref().unwrap_or(task);
+            let input = self.without_waiters_if_frozen(input);
             QuorumKey::new(self, input.key).await?.hand_over(&input, task).await
         })
     }
@@ -91,7 +92,8 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
 
     fn extend(self, mut input: ExtendLeaseInput<'a>) -> BoxedResult<'a, Extension> {
         Box::pin(async move {
-            let (mut locked, mut hold) = (QuorumKey::new(self, input.key).await?, input.key.clone());
+            let mut locked = QuorumKey::new(self, input.key).await?;
+            let mut hold = input.key.clone();
             loop {
                 let had_seen_group = self.has_seen_group(input.key);
                 // Always send a fence, so that a master that receives the request late cannot shorten a later hold of the same owner.
@@ -118,7 +120,8 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
 
     fn renew(self, key: &'a LockKey, value: &'a [u8], lease_ms: u64) -> BoxedResult<'a, bool> {
         Box::pin(async move {
-            let (mut locked, args) = (QuorumKey::new(self, key).await?, renew_script_args(key, value, lease_ms));
+            let mut locked = QuorumKey::new(self, key).await?;
+            let args = renew_script_args(key, value, lease_ms);
             // Such a value may be on a majority, but its deletion is under way.
             if self.shared.unconfirmed_writes.values(key).iter().any(|unconfirmed| **unconfirmed == *value) {
                 return Ok(false);
@@ -168,7 +171,8 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
     fn list_locks(self, request: &'a ScanRequest<'a>) -> BoxedResult<'a, LockScanPage> {
         Box::pin(async move {
             let count = self.masters.count() as u64;
-            let (index, cursor) = (request.args.cursor % count, request.args.cursor / count);
+            let index = request.args.cursor % count;
+            let cursor = request.args.cursor / count;
             let (earlier, rest) = self.masters.callers.split_at(usize::try_from(index).unwrap_or_default());
             let (cursor, keys) = match request.scan_keys(&rest[0], cursor).await {
                 // Skip an unreachable master: any lock that a majority has is also on another master.

@@ -131,8 +131,8 @@ impl<'a> VoteRequest<'a> {
             TargetHold::Value(value) | TargetHold::LowFence(value) => ("value", value, None, ("", 0)),
         };
         let hold = self.group_subject(key, false).map(|(hold, _)| hold);
-        let (counter, low_fence) =
-            (companion::quorum_fence_counter_key(key), companion::low_fence_marker_key(hold.as_ref().unwrap_or(key)));
+        let counter = companion::quorum_fence_counter_key(key);
+        let low_fence = companion::low_fence_marker_key(hold.as_ref().unwrap_or(key));
         let turn_key = self.turn.map(|_| companion::turn_key(key)).unwrap_or_default();
         let keys: [&[u8]; 5] = [&key.name, &counter, companion::RESTART_RECORD_KEY, &low_fence, &turn_key];
         let mut args = ScriptArgs::new(&keys[..4 + usize::from(self.turn.is_some())], &[]);

@@ -300,7 +300,8 @@ impl Votes {
     }
 
     pub fn no_majority_message(&self, key: &LockKey) -> String {
-        let (total, mut details) = (self.0.len(), Vec::new());
+        let total = self.0.len();
+        let mut details = Vec::new();
         if let Some((held, count)) = self.most_common_hold() {
             // A document may have credentials besides its owner.
             let is_document =
@@ -313,7 +314,8 @@ impl Votes {
             details.push(format!("{silent} of {total} not answering"));
         }
         if let Some(ms) = self.iter().map(|vote| vote.restart_guard_left_ms).max().filter(|ms| *ms > 0) {
-            let (count, secs) = (self.count(|vote| vote.restart_guard_left_ms > 0), ms.div_ceil(1000));
+            let count = self.count(|vote| vote.restart_guard_left_ms > 0);
+            let secs = ms.div_ceil(1000);
             let new = self.count(|vote| vote.run_id_if_new_master.is_some());
             details.push(match new {
                 0 => format!("{count} of {total} restarted and excluded for up to {secs} s"),

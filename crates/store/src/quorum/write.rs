@@ -31,7 +31,8 @@ pub enum LockWrite<'a> {
 impl<'a> LockWrite<'a> {
     /// Creates the value that grants the lock to a waiter of `node`, or reserves the lock for that waiter. `at_ms` is Unix time.
     pub fn for_waiter(waiter: &'a InMemoryWaiter, node: &'a str, at_ms: u64) -> LockWrite<'a> {
-        let (value, offer) = (waiter.new_lock_value(node, at_ms), &waiter.offer);
+        let value = waiter.new_lock_value(node, at_ms);
+        let offer = &waiter.offer;
         let lease =
             if waiter.needs_lock_claim() { Lease::LockMs(offer.claim_ms) } else { Lease::of(&offer.value_spec) };
         match offer.value_spec.is_set_nx() {
@@ -87,7 +88,8 @@ impl<'a> QuorumKey<'a> {
         if let Some(next) = next {
             return self.write_to_majority(step, next).await;
         }
-        let (quorum, guard) = (self.quorum, &mut self.key_guard);
+        let quorum = self.quorum;
+        let guard = &mut self.key_guard;
         let (votes, late) = quorum.run_vote(ALL_MASTERS, &guard.key, step).await;
         if votes.count_in_state(HoldState::Matched) > 0 {
             guard.state().last_written_value = None;
@@ -106,9 +108,12 @@ impl<'a> QuorumKey<'a> {
 
     /// Sends the vote request with `next` as the value to write. A write that reaches no majority is undone.
     pub async fn write_to_majority(&mut self, step: VoteRequest<'_>, next: &LockWrite<'_>) -> VoteResult {
-        let (quorum, fences) = (self.quorum, &self.quorum.shared.fences);
-        let (started_at, key, lease, replaces) =
-            (Instant::now(), self.key_guard.key.clone(), next.lease(), step.requires_existing_hold);
+        let quorum = self.quorum;
+        let fences = &self.quorum.shared.fences;
+        let started_at = Instant::now();
+        let key = self.key_guard.key.clone();
+        let lease = next.lease();
+        let replaces = step.requires_existing_hold;
         quorum.undo_unconfirmed_writes(&key).await;
         let mut grant = match next {
             LockWrite::Fenced(value, _) => value.to_grant(fences.issue_fence()),
@@ -121,12 +126,15 @@ impl<'a> QuorumKey<'a> {
         if votes.can_initialize_new_masters() && !has_majority(&votes) {
             quorum.shared.restart_guard.initialize_new_masters(&quorum.masters, key.db, &mut votes).await;
         } else if votes.can_initialize_new_masters() {
-            let (QuorumCaller { shared, masters }, db, mut votes) = (quorum.clone(), key.db, votes.clone());
+            let QuorumCaller { shared, masters } = quorum.clone();
+            let db = key.db;
+            let mut votes = votes.clone();
             tokio::task::spawn_local(async move {
                 shared.restart_guard.initialize_new_masters(&masters, db, &mut votes).await
             });
         }
-        let (mut has_won, mut is_undone) = (has_majority(&votes), true);
+        let mut has_won = has_majority(&votes);
+        let mut is_undone = true;
         let mut late = vec![(late, grant.value.clone())];
         let mut conflict = votes.conflicting_fence(grant.fence.0);
         while let LockWrite::Fenced(value, _) = next
@@ -134,8 +142,8 @@ impl<'a> QuorumKey<'a> {
         {
             fences.raise_max_seen_fence(max_known_fence);
             let higher = value.to_grant(fences.issue_fence());
-            let (target_hold, new_value) =
-                (TargetHold::LowFence(&grant.value), Some((&*higher.value, lease, higher.fence)));
+            let target_hold = TargetHold::LowFence(&grant.value);
+            let new_value = Some((&*higher.value, lease, higher.fence));
             let raise_round = VoteRequest { target_hold, new_value, requires_existing_hold: true, turn: None, ..step };
             let (raised, others) = quorum.run_vote(ALL_MASTERS, &key, raise_round).await;
             // An exclusive hold keeps rivals from raising their fences too. Shared holds can be raised to the same one at the same time.
@@ -179,7 +187,8 @@ impl<'a> QuorumKey<'a> {
     /// Undoes a write that reached no majority. If it replaced a value of the same hold, that value is restored. Returns `false` if the
     /// write may remain on some master.
     async fn roll_back_write(&self, written: &[usize], step: VoteRequest<'_>, (value, lease): (&[u8], Lease)) -> bool {
-        let (quorum, key) = (self.quorum, &self.key_guard.key);
+        let quorum = self.quorum;
+        let key = &self.key_guard.key;
         match step.target_hold {
             _ if written.is_empty() => true,
             TargetHold::Value(before) if step.requires_existing_hold => {
@@ -200,7 +209,8 @@ mod tests {
 
     #[test]
     fn a_claim_has_its_own_lease() {
-        let (call, priority) = (CallId(7), PriorityLevel::High);
+        let call = CallId(7);
+        let priority = PriorityLevel::High;
         let rank = WaiterRank::new(priority, QueuePosition { arrival_us: 7, first_call_id: call }, 0);
         let value_spec = ValueSpec::Lock {
             owner: OwnerId::new(b"ann").unwrap(),

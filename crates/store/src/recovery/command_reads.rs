@@ -70,7 +70,8 @@ mod tests {
     #[test]
     fn absent_keys_and_strings_are_read_by_their_own_commands() {
         let keys = [(&b"a"[..], Absent), (b"b", String), (b"c", Absent)];
-        let (mut requests, mut expected) = (Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut expected = Vec::new();
         assert_eq!(encode(keys.into_iter(), &mut requests), 3);
         for command in [&[&b"EXISTS"[..], b"a", b"c"][..], &[b"MGET", b"b"], &[b"PTTL", b"b"]] {
             encode_command(command, &mut expected);

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn a_counter_that_has_gone_back_is_noticed() {
-        let (numbers, seen) = (HighestNumbers::default(), NUMBER_MIN + 100);
+        let numbers = HighestNumbers::default();
+        let seen = NUMBER_MIN + 100;
         numbers.observe(0, None, seen);
         numbers.observe(0, None, seen - 1);
         assert_eq!([seen, seen + 1].map(|number| follows(number, numbers.highest(0, None))), [false, true]);

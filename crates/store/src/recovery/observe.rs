@@ -73,7 +73,8 @@ impl RecoveryStore<'_> {
     ) -> impl Iterator<Item = &'k [T]> {
         let has_one_counter = self.runner.key_layout() == KeyLayout::PerDatabase;
         let can_share_script = move |one: &T, next: &T| {
-            let (one, next) = (key_of(one), key_of(next));
+            let one = key_of(one);
+            let next = key_of(next);
             has_one_counter && one.db == next.db && one.holder().is_none() && next.holder().is_none()
         };
         keys.chunk_by(can_share_script).flat_map(|keys| keys.chunks(KEYS_PER_SCRIPT_MAX))

@@ -84,7 +84,8 @@ impl KeyReader<'_> {
         let mut args = ScriptArgs::new(&names, &[]).with_only_first_key_needed();
         args.push_number(bytes_max as u64).push_flag(options.follows_write).push_flag(options.asks_permission);
         if keys[0].holder().is_some() {
-            let (layout, clock_estimate_us) = (self.runner.key_layout(), self.runner.clock_estimate_us());
+            let layout = self.runner.key_layout();
+            let clock_estimate_us = self.runner.clock_estimate_us();
             GroupArgs { layout, node: options.node, clock_estimate_us, key: &keys[0] }.append_to(&mut args, b"");
         }
         args

@@ -80,7 +80,8 @@ impl RecoveryStore<'_> {
 
     fn apply_handover(&self, entry: &IndexedKey, has_ended: bool) {
         let Some(handover) = &entry.handover else { return };
-        let (leases, fences) = (&self.runner.leases, &self.runner.fences);
+        let leases = &self.runner.leases;
+        let fences = &self.runner.fences;
         fences.observe_fence(handover.number(), fences.upstream_now_us());
         leases.ledger(&entry.key).apply_handover(&entry.key, handover, has_ended, leases.now());
     }

@@ -76,8 +76,8 @@ impl ScriptArgs {
     }
 
     fn patch_length_header(&mut self, header_at: usize) -> &mut ScriptArgs {
-        let (length, digits) =
-            (self.resp_bytes.len() - header_at - PLACEHOLDER_BULK_HEADER.len(), header_at + 1..header_at + 3);
+        let length = self.resp_bytes.len() - header_at - PLACEHOLDER_BULK_HEADER.len();
+        let digits = header_at + 1..header_at + 3;
         if let Ok(length @ ..100) = u8::try_from(length) {
             self.resp_bytes[digits].copy_from_slice(&[b'0' + length / 10, b'0' + length % 10]);
             if length < 10 {
@@ -99,7 +99,8 @@ impl ScriptArgs {
 
     /// Returns a copy with extra arguments. `inserted` lists the byte offset and content of each, in ascending order of offset.
     pub fn with_inserted_args(&self, inserted: &[(usize, &[u8])]) -> ScriptArgs {
-        let (mut copy, mut start) = (ScriptArgs { resp_bytes: Vec::with_capacity(INITIAL_BUFFER_BYTES), ..*self }, 0);
+        let mut copy = ScriptArgs { resp_bytes: Vec::with_capacity(INITIAL_BUFFER_BYTES), ..*self };
+        let mut start = 0;
         for &(offset, arg) in inserted {
             copy.resp_bytes.extend_from_slice(&self.resp_bytes[start..offset]);
             copy.push(arg);
@@ -115,7 +116,8 @@ impl ScriptArgs {
         for _ in 0..self.key_count {
             rest = number::split_bulk_string(rest).map_or(rest, |(_, rest)| rest);
         }
-        let (end, old_len) = (self.resp_bytes.len() - rest.len(), self.resp_bytes.len());
+        let end = self.resp_bytes.len() - rest.len();
+        let old_len = self.resp_bytes.len();
         keys.iter().for_each(|key| push_bulk_string(&mut self.resp_bytes, key));
         let added_len = self.resp_bytes.len() - old_len;
         self.resp_bytes[end..].rotate_right(added_len);
@@ -219,7 +221,8 @@ mod tests {
     #[test]
     fn arguments_are_inserted_at_their_offsets() {
         let mut args = ScriptArgs::new(&[b"k"], &[]);
-        let (first, second) = (args.next_arg_offset(), args.push(b"b").next_arg_offset());
+        let first = args.next_arg_offset();
+        let second = args.push(b"b").next_arg_offset();
         args.push(b"d");
         assert_encodes(
             &args.with_inserted_args(&[(first, b"a"), (second, b"c")]),

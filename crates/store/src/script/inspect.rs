@@ -19,7 +19,8 @@ pub fn releases_in_command<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a
     if runs_script(&RELEASE) {
         return vec![release(argv[args_start + 2], argv[args_start + 3])];
     }
-    let (mut index, mut releases) = (args_start + 4, Vec::new());
+    let mut index = args_start + 4;
+    let mut releases = Vec::new();
     let lines = argv[args_start + 3].split(|byte| *byte == b'\n');
     for ((kind, lock), line) in argv[args_start + 2].iter().zip(&argv[3..]).zip(lines) {
         let (found, arg_count) = match kind {
@@ -37,7 +38,8 @@ pub fn releases_in_command<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a
 /// The arguments of a batch that have a letter and a line for each call. `None` for any other command.
 pub fn batch_letters_and_lines<'a>(argv: &[&'a [u8]]) -> Option<(&'a [u8], &'a [u8])> {
     let key_count: usize = std::str::from_utf8(argv.get(2)?).ok()?.parse().ok()?;
-    let (letters, lines) = (argv.get(key_count.checked_add(5)?)?, argv.get(key_count + 6)?);
+    let letters = argv.get(key_count.checked_add(5)?)?;
+    let lines = argv.get(key_count + 6)?;
     (key_count > 2 * letters.len() && is_call_of(&BATCH, argv)).then_some((letters, lines))
 }
 

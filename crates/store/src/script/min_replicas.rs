@@ -88,8 +88,10 @@ async fn run_in_transaction(
     script: Vec<u8>,
 ) -> Result<Vec<u8>, TransactionError> {
     // There is no await between these calls, so no other request can end up inside the transaction.
-    let (multi, write) = (send(bound, &[b"MULTI"]), send(bound, &[b"DEL", &companion::unused_slot_key(key)]));
-    let (script, exec) = (bound.call(script), send(bound, &[b"EXEC"]));
+    let multi = send(bound, &[b"MULTI"]);
+    let write = send(bound, &[b"DEL", &companion::unused_slot_key(key)]);
+    let script = bound.call(script);
+    let exec = send(bound, &[b"EXEC"]);
     let permission = &link.script_support().multi_permission;
     let multi = multi.await?;
     if multi != b"+OK\r\n" {
@@ -98,7 +100,9 @@ async fn run_in_transaction(
         }
         return Ok(check_writable_after_script(bound, key, script.await?).await?);
     }
-    let (write, script, exec) = (write.await?, script.await?, exec.await?);
+    let write = write.await?;
+    let script = script.await?;
+    let exec = exec.await?;
     if let Some(results) = exec.strip_prefix(b"*2\r\n") {
         permission.set(CommandPermission::Allowed);
         let first_len = memchr::memchr(b'\n', results).map_or(0, |end| end + 1);

@@ -35,7 +35,8 @@ impl ScriptReplyDecoder {
         input: &GrantInput<'_>,
         sent: &AcquireAttempt,
     ) -> Result<AcquireScriptReply> {
-        let (is_set_nx, at_ms) = (sent.value_spec.is_set_nx(), input.context.sent_at_us / 1000);
+        let is_set_nx = sent.value_spec.is_set_nx();
+        let at_ms = input.context.sent_at_us / 1000;
         let grant = |fence: i64| match &sent.value_spec {
             ValueSpec::Lock { .. } => self.rebuild_grant(sent.new_lock_value(&self.node, at_ms), fence),
             ValueSpec::SetNx { value, .. } => Ok(Grant { fence: Fence(0), value: value.clone() }),

@@ -376,7 +376,8 @@ fn write_rank(out: &mut Vec<u8>, attempt: &AcquireAttempt, is_rule_key: bool) {
     let RankInput { first_call_id, arrival_us, promote_after_us, .. } = attempt.rank_input;
     let PriorityRankParts { tier, head_start_us, levels_below_critical } =
         rank::priority_rank_parts(attempt.priority, promote_after_us);
-    let (mut fields, accepts_any_value) = (FieldWriter(out), is_rule_key || attempt.value_spec.is_set_nx());
+    let mut fields = FieldWriter(out);
+    let accepts_any_value = is_rule_key || attempt.value_spec.is_set_nx();
     fields.append_optional(arrival_us).end_field().append_number(accepts_any_value.into()).end_field();
     fields.append_number(tier.into()).end_field().append_number(head_start_us).end_field();
     fields.append_number(levels_below_critical.into()).append_padded(first_call_id.0, rank::CALL_ID_DIGITS);

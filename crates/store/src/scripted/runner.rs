@@ -303,7 +303,8 @@ impl ScriptRunner {
         (key, access): (&LockKey, Access),
         encode: &mut dyn FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
     ) -> Result<(Result<Reply>, Receipt)> {
-        let (position, mut is_retry) = (caller.pipeline_position(), false);
+        let position = caller.pipeline_position();
+        let mut is_retry = false;
         loop {
             let Admitted { caller, epoch, was_held_back } = self.admit(caller, key.lock_name(), access).await?;
             let min_trusted_fence = epoch.as_ref().and_then(|epoch| epoch.min_trusted_fence());

@@ -33,7 +33,8 @@ impl HashChainLink {
     /// Parses an audit line without its newline. Returns its sequence number and hash, and the hash that it records for the previous line.
     pub fn parse(line: &[u8]) -> Option<(HashChainLink, String)> {
         let object: Value = serde_json::from_slice(line).ok()?;
-        let (seq, previous_hash) = (object.get("seq")?.as_u64()?, object.get("prev")?.as_str()?.to_owned());
+        let seq = object.get("seq")?.as_u64()?;
+        let previous_hash = object.get("prev")?.as_str()?.to_owned();
         Some((HashChainLink { seq, hash: sha256_hex(line) }, previous_hash))
     }
 }

@@ -51,7 +51,9 @@ impl AuditFile {
     /// Writes `objects` as chained lines and removes those that were written. After an error, the rest stay in `objects`.
     pub fn append(&mut self, objects: &mut VecDeque<String>) -> io::Result<()> {
         while !objects.is_empty() {
-            let (mut text, mut last_link, mut count) = (String::new(), self.last_chain_link.clone(), 0);
+            let mut text = String::new();
+            let mut last_link = self.last_chain_link.clone();
+            let mut count = 0;
             for object in objects.iter() {
                 let (line, link) = last_link.append_record(object);
                 let is_full = self.length_bytes + (text.len() + line.len()) as u64 > self.max_size_bytes;
@@ -93,7 +95,8 @@ impl AuditFile {
 
     fn is_still_at_path(&self) -> bool {
         let file_id = |of: fs::Metadata| (of.dev(), of.ino());
-        let (at_path, opened) = (fs::metadata(&self.path).map(file_id), self.file.metadata().map(file_id));
+        let at_path = fs::metadata(&self.path).map(file_id);
+        let opened = self.file.metadata().map(file_id);
         at_path.is_ok_and(|at_path| opened.is_ok_and(|opened| opened == at_path))
     }
 }
@@ -108,7 +111,8 @@ struct AuditFileTail {
 
 /// Finds the last complete line of the audit log, from which the hash chain continues. Fails if `file` is not an audit log.
 fn read_audit_tail(file: &mut File, path: &Path) -> io::Result<AuditFileTail> {
-    let (start, mut tail) = (file.metadata()?.len().saturating_sub(TAIL_SEARCH_BYTES), Vec::new());
+    let start = file.metadata()?.len().saturating_sub(TAIL_SEARCH_BYTES);
+    let mut tail = Vec::new();
     file.seek(SeekFrom::Start(start))?;
     file.take(TAIL_SEARCH_BYTES).read_to_end(&mut tail)?;
     let torn_line_bytes = tail.iter().rev().take_while(|byte| **byte != b'\n').count();

@@ -92,7 +92,8 @@ impl AuditIndex {
 
     /// Newest first. A rotation that is under way leaves one number unused, and can show a file under two names.
     fn open_files(&self) -> io::Result<Vec<(FileId, File)>> {
-        let (mut files, mut is_previous_missing) = (Vec::<(FileId, File)>::new(), false);
+        let mut files = Vec::<(FileId, File)>::new();
+        let mut is_previous_missing = false;
         for path in [self.path.clone()].into_iter().chain((1..).map(|number| archive_path(&self.path, number))) {
             let file = match File::open(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -122,7 +123,8 @@ fn index_new_lines(file: &File, summaries: &mut Vec<Arc<Summary>>, deadline: Ins
     // A failed write is cut off again.
     summaries.retain(|summary| summary.bytes.end <= len);
     let mut end = summaries.last().map_or(0, |last| last.bytes.end);
-    let (mut reader, mut line) = (BufReader::new(file), Vec::new());
+    let mut reader = BufReader::new(file);
+    let mut line = Vec::new();
     reader.seek(SeekFrom::Start(end))?;
     while end < len {
         if Instant::now() > deadline {
@@ -175,7 +177,8 @@ mod tests {
 
     /// The times of all records, and the number of blocks that have the key `k1`.
     fn read(index: &AuditIndex) -> (Vec<u64>, usize) {
-        let (blocks, mut times) = (index.update(Instant::now() + Duration::from_secs(600)).unwrap(), Vec::new());
+        let blocks = index.update(Instant::now() + Duration::from_secs(600)).unwrap();
+        let mut times = Vec::new();
         blocks.iter().for_each(|block| block.read(|line| times.extend(line.number(AuditField::AtMs))).unwrap());
         (times, blocks.iter().filter(|block| block.may_have_key(name_hash(b"k1"))).count())
     }

@@ -76,7 +76,9 @@ impl AuditWriter {
     /// process is opened as soon as that process has released it.
     pub fn start(settings: &AuditConfig, path: &Path, has_predecessor: bool) -> Result<AuditWriter, AuditError> {
         let failed = |cause| AuditError { path: path.to_owned(), cause };
-        let (file_path, max_size_bytes, keep) = (path.to_owned(), settings.max_size.0 as u64, settings.keep);
+        let file_path = path.to_owned();
+        let max_size_bytes = settings.max_size.0 as u64;
+        let keep = settings.keep;
         let open = move || AuditFile::open(&file_path, max_size_bytes, keep);
         let file = match open() {
             Err(cause) if has_predecessor && cause.kind() == io::ErrorKind::WouldBlock => None,
@@ -197,7 +199,8 @@ impl AuditLog {
                 self.writer_wakeup.wait(&mut queue);
             }
             let is_closing = queue.is_closing;
-            let (lines, dropped) = (std::mem::take(&mut queue.lines), std::mem::take(&mut queue.dropped_count));
+            let lines = std::mem::take(&mut queue.lines);
+            let dropped = std::mem::take(&mut queue.dropped_count);
             drop(queue);
             let is_written = self.write_batch(&mut file, lines, dropped);
             if is_closing && !is_written {

@@ -46,7 +46,8 @@ pub fn verify_audit_chain(paths: &[PathBuf]) -> Result<AuditChainStatus, (PathBu
         files.push((first.unwrap_or(u64::MAX), path));
     }
     files.sort();
-    let (mut lines, mut last) = (0, None);
+    let mut lines = 0;
+    let mut last = None;
     for (_, path) in &files {
         let failed = |error| (path.to_path_buf(), error);
         for line in read_lines(path).map_err(failed)? {

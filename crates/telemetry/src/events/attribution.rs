@@ -45,7 +45,8 @@ impl ClientAttribution {
             LockEventKind::Denied { .. } => return client(),
             _ => return None,
         };
-        let (id, client) = (self.hasher.hash_one((event.key, event.owner)), client());
+        let id = self.hasher.hash_one((event.key, event.owner));
+        let client = client();
         let mut table = table.lock();
         match (is_start, &client) {
             (true, Some(client)) => table.insert(id, client.clone()),

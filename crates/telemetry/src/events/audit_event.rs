@@ -67,7 +67,8 @@ impl AuditEvent {
                 ("users_changed", json!({ "command": command, "users": users }))
             }
         };
-        let (user, client) = (bytes_to_json(&client.user), client.session_id);
+        let user = bytes_to_json(&client.user);
+        let client = client.session_id;
         let common = json!({
             "event": event, "user": user, "client": client, "addr": address, "node": node, "at_ms": at_ms,
         });

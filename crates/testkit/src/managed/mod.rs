@@ -106,7 +106,8 @@ impl Drop for ManagedService {
 }
 
 fn start_kvrocks() -> Backend {
-    let (folder, addr) = (tempfile::tempdir().unwrap(), SocketAddr::from(([127, 0, 0, 1], free_port())));
+    let folder = tempfile::tempdir().unwrap();
+    let addr = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let mut command = Command::new(tools::target_dir().join("test-servers/kvrocks"));
     command.args(["--bind", "127.0.0.1", "--port", &addr.port().to_string(), "--dir"]).arg(folder.path());
     let child = command.stdout(Stdio::null()).spawn().expect("run tests/setup/fetch-servers.sh --long first");

@@ -64,7 +64,8 @@ pub trait Filter: Send + Sync {
 /// Returns each frame that `bytes` completes, or what `replace` returns for it. The rest stays in `incomplete`.
 pub fn replace_frames(incomplete: &mut Vec<u8>, bytes: &[u8], replace: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Vec<u8> {
     incomplete.extend_from_slice(bytes);
-    let (mut frames, mut at) = (Vec::new(), 0);
+    let mut frames = Vec::new();
+    let mut at = 0;
     while let Some(len) = frame_len(&incomplete[at..]) {
         let frame = &incomplete[at..at + len];
         frames.extend_from_slice(replace(frame).as_deref().unwrap_or(frame));
@@ -310,7 +311,8 @@ impl Shared {
         let target = state.targets[0];
         state.targets.rotate_left(1);
         drop(state);
-        let (shared, (connecting, connected)) = (Arc::clone(self), mpsc::channel::<()>());
+        let shared = Arc::clone(self);
+        let (connecting, connected) = mpsc::channel::<()>();
         std::thread::spawn(move || {
             let link = shared.connect(client, target);
             drop(connecting);
@@ -334,7 +336,8 @@ impl Shared {
             return None;
         };
         let _ = (client.set_nodelay(true), target.set_nodelay(true));
-        let (filter, is_silent) = ((self.new_filter)(), state.has_vanished.into());
+        let filter = (self.new_filter)();
+        let is_silent = state.has_vanished.into();
         let link = Arc::new(Link { client, target, filter, is_silent, is_ending: false.into() });
         state.links.push(Arc::clone(&link));
         state.link_count += 1;

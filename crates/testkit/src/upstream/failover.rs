@@ -92,7 +92,8 @@ impl Upstream {
 
     /// Restarts the dead servers, and waits until the master has all its replicas and everybody agrees on it.
     pub fn repair(&mut self) {
-        let (is_cluster, port) = (self.kind == UpstreamKind::Cluster, self.master().port().to_string());
+        let is_cluster = self.kind == UpstreamKind::Cluster;
+        let port = self.master().port().to_string();
         for at in self.shard.clone() {
             let server = &mut self.servers_mut()[at];
             if try_run(server, "PING").is_none() {
@@ -181,7 +182,8 @@ impl Upstream {
     }
 
     fn is_settled_master(&self, master: &RedisServer) -> bool {
-        let (info, port) = (text_of(master, "INFO replication"), master.port());
+        let info = text_of(master, "INFO replication");
+        let port = master.port();
         let follows = |server: &RedisServer| {
             let info = text_of(server, "INFO replication");
             server.port() == port || info.contains(&format!("master_port:{port}\r\nmaster_link_status:up"))

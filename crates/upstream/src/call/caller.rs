@@ -422,7 +422,8 @@ impl LinkCaller {
         }
         let epoch = match links.cluster() {
             Some(cluster) => {
-                let (slots, version) = (&cluster.state().slots, cluster.state().slots.version());
+                let slots = &cluster.state().slots;
+                let version = cluster.state().slots.version();
                 let epoch = cluster.cached_master_for_key(key).and_then(|node| node.shared.epoch.borrow().clone());
                 // A call waits for the epoch first, which has no time limit.
                 if slots.state_for_key(key) == SlotState::Closed && epoch.as_ref().is_some_and(|epoch| epoch.is_open())
@@ -513,7 +514,8 @@ impl LinkCaller {
         let Some((links, pool)) = self.target.resolve() else { return Box::pin(ready(false)) };
         let sent = links.cluster().and_then(|cluster| {
             let owner = cluster.cached_master_for_key(key)?;
-            let (state, address) = (cluster.state().clone(), owner.endpoint().address.clone());
+            let state = cluster.state().clone();
+            let address = owner.endpoint().address.clone();
             let probe = MoveProbe { state, slot: Slot::for_key(key), owner: address };
             Some((owner.call_as_service(pool.key().db, &probe.request()), probe))
         });

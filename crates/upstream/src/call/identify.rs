@@ -22,14 +22,16 @@ pub(super) fn query_master_identity(
     link: LinkOrUnavailable,
     key: &LinkKey,
 ) -> LocalBoxFuture<'static, CallResult> {
-    let (is_service, db) = (key.identity == Identity::Service, key.db);
+    let is_service = key.identity == Identity::Service;
+    let db = key.db;
     let pending = call_on_link(master.clone(), link.clone(), INFO_REPLICATION_COMMAND);
     Box::pin(async move {
         let or_as_service = async |reply: Vec<u8>, command| match !is_service && reply.starts_with(b"-NOPERM") {
             true => master.call_as_service(db, command).await.unwrap_or(reply),
             false => reply,
         };
-        let (info, link) = (or_as_service(pending.await?, INFO_REPLICATION_COMMAND).await, link?);
+        let info = or_as_service(pending.await?, INFO_REPLICATION_COMMAND).await;
+        let link = link?;
         // The server is busy with a script. Record nothing, so that the next call asks again.
         if is_busy_error(&info) {
             return Ok(info);

@@ -51,7 +51,8 @@ pub fn emulated_cluster_reply(subcommand: &[u8], nodes: &[AnnouncedNode], has_re
         b"shards" => TopologyQuery::Shards.reply(nodes, resp),
         b"nodes" => nodes_reply(nodes, has_replicas, resp),
         _ => {
-            let (slots, count) = (SLOT_COUNT, nodes.len());
+            let slots = SLOT_COUNT;
+            let count = nodes.len();
             let text = format!(
                 "cluster_state:ok\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\ncluster_slots_pfail:0\r\n\
                  cluster_slots_fail:0\r\ncluster_known_nodes:{count}\r\ncluster_size:{count}\r\n"

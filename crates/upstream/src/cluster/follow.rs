@@ -116,7 +116,9 @@ impl SlotMapPoller<'_> {
     ) -> (Vec<(Address, ClusterView)>, BTreeMap<Box<str>, MasterIdentity>) {
         let limit = self.settings.connect_timeout;
         let queries = addresses.into_iter().map(|address| {
-            let (mut link, template, settings) = (self.links.remove(&address), &self.seeds.template, self.settings);
+            let mut link = self.links.remove(&address);
+            let template = &self.seeds.template;
+            let settings = self.settings;
             let state = self.state;
             async move {
                 // If the open link has gone silent, a further attempt replaces it with a new one.
@@ -128,7 +130,8 @@ impl SlotMapPoller<'_> {
             }
         });
         let mut queries: FuturesUnordered<_> = queries.collect();
-        let (mut views, mut identities) = (Vec::new(), BTreeMap::new());
+        let mut views = Vec::new();
+        let mut identities = BTreeMap::new();
         let mut until = Instant::now() + limit;
         let mut first_answer = None;
         while let Ok(Some(response)) = tokio::time::timeout_at(until, queries.next()).await {
@@ -164,7 +167,8 @@ async fn fetch_cluster_view(
     {
         return parse(link, replies);
     }
-    let (endpoint, key) = (Endpoint { address: address.clone(), ..template.clone() }, LinkKey::for_service_user(0));
+    let endpoint = Endpoint { address: address.clone(), ..template.clone() };
+    let key = LinkKey::for_service_user(0);
     let link = settings.connect_for_discovery(&endpoint, &key, settings.connect_timeout).await;
     let mut link =
         link.inspect_err(|why| tracing::debug!(node = %address, %why, "a node of the cluster does not answer")).ok()?;

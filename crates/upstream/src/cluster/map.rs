@@ -224,7 +224,8 @@ fn find_claims(views: &[ClusterView]) -> (Vec<&ClusterNodesEntry>, Vec<u16>) {
     // Of claims with the same epoch, the first wins.
     claims.reverse();
     claims.sort_by_key(|node| node.config_epoch);
-    let (mut by_slot, mut undenied) = (vec![UNASSIGNED_SLOT; SLOT_COUNT], Vec::new());
+    let mut by_slot = vec![UNASSIGNED_SLOT; SLOT_COUNT];
+    let mut undenied = Vec::new();
     for (index, node) in (0..UNASSIGNED_SLOT).zip(&claims) {
         let admitted = own_reports.get(&*node.id).map(|own| own.owned_or_imported_ranges());
         for &(first, last) in &node.slots {
@@ -399,7 +400,8 @@ fn parse_move(entry: &str) -> Option<OpenSlot> {
 /// Parses `5` or `5-17`. Bracketed migration entries are ignored, because a migrating slot is also listed normally.
 fn parse_slot_range(range: &str) -> Option<(u16, u16)> {
     let (first, last) = range.split_once('-').unwrap_or((range, range));
-    let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+    let first = first.parse().ok()?;
+    let last = last.parse().ok()?;
     (first <= last && usize::from(last) < SLOT_COUNT).then_some((first, last))
 }
 

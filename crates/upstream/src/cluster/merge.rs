@@ -169,7 +169,9 @@ fn merge_slowlogs(replies: &[Vec<u8>], count: usize) -> Vec<u8> {
 /// The raw elements of an array reply.
 fn elements(reply: &[u8]) -> Vec<&[u8]> {
     let Some(head) = memchr::memchr(b'\n', reply) else { return Vec::new() };
-    let (mut rest, mut elements, mut scanner) = (&reply[head + 1..], Vec::new(), ReplyScanner::new());
+    let mut rest = &reply[head + 1..];
+    let mut elements = Vec::new();
+    let mut scanner = ReplyScanner::new();
     while !rest.is_empty() {
         let Ok(scan) = scanner.scan(rest, 1) else { break };
         let (element, after) = rest.split_at(scan.consumed_bytes);

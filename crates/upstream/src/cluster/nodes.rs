@@ -84,7 +84,8 @@ impl Cluster {
         context.epoch_gate.iter().for_each(|gate| _ = state.epoch_gate.set(gate.clone()));
         let mut map = state.map();
         map.mark_changed();
-        let (slot_map_rx, upstream_info) = (RefCell::new(map), RefCell::new(Rc::new(UpstreamInfo::builtin_defaults())));
+        let slot_map_rx = RefCell::new(map);
+        let upstream_info = RefCell::new(Rc::new(UpstreamInfo::builtin_defaults()));
         let (nodes, routes_version, flush_timer) = Default::default();
         Rc::new(Cluster {
             context,
@@ -312,7 +313,8 @@ impl Cluster {
         if node.has_probe_task.replace(true) {
             return;
         }
-        let (cluster, node) = (self.clone(), node.clone());
+        let cluster = self.clone();
+        let node = node.clone();
         tokio::task::spawn_local(async move {
             let key = node.links.connector.service_link_key();
             while !node.links.is_former() {

@@ -141,7 +141,8 @@ mod tests {
             Some((_, _, position)) => position,
             other => panic!("{other:?}"),
         };
-        let (last, end) = (position(&scan_once(&before, "0", "0").2), reply("0", "k"));
+        let last = position(&scan_once(&before, "0", "0").2);
+        let end = reply("0", "k");
         assert!(last.is_last_initial_reply(&end));
         assert_eq!(last.finish_or_rescan(end.clone(), &before, false), end);
         assert_ne!(last.finish_or_rescan(end.clone(), &before, true), end);

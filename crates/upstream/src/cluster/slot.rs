@@ -51,10 +51,12 @@ pub fn hash_tag_of(key: &[u8]) -> Option<&[u8]> {
 static HASH_TAG_BY_SLOT: LazyLock<Vec<Box<str>>> = LazyLock::new(|| {
     const LETTERS: &[u8] = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     let mut tags: Vec<Option<Box<str>>> = vec![None; SLOT_COUNT];
-    let (mut left, mut number) = (SLOT_COUNT, 0_usize);
+    let mut left = SLOT_COUNT;
+    let mut number = 0_usize;
     while left > 0 {
         // Try all base-62 strings in order, and keep the first one for each slot.
-        let (mut word, mut rest) = (String::new(), number);
+        let mut word = String::new();
+        let mut rest = number;
         while rest > 0 || word.is_empty() {
             word.push(char::from(LETTERS[rest % LETTERS.len()]));
             rest /= LETTERS.len();

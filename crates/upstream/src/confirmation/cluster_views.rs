@@ -63,7 +63,8 @@ mod tests {
     fn a_shard_is_confirmed_by_the_masters_that_know_no_successor() {
         let stable = view("a h:1@1 master - 0 0 1 up 0\nd h:4@1 slave a 0 0 1 up");
         let failed_over = view("a h:1@1 master,fail - 0 0 1 up\nd h:4@1 master - 0 0 7 up 0");
-        let (map, mut views) = (SlotMap::from_views(std::slice::from_ref(&stable)), ClusterViews::default());
+        let map = SlotMap::from_views(std::slice::from_ref(&stable));
+        let mut views = ClusterViews::default();
         let majority_at = |views: &ClusterViews| -> Vec<_> {
             views.layouts(&map).iter().map(|layout| layout.majority_at.map(|at| at.0)).collect()
         };

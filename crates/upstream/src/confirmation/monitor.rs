@@ -50,8 +50,10 @@ impl ConfirmationMonitor {
 
     /// Runs until dropped. Calls `on_cut_off` when this node stops acknowledging leases on a master.
     pub async fn run(self: Rc<Self>, peers: &dyn Fn() -> Peers, on_cut_off: &dyn Fn()) {
-        let (mut tasks, mut probes) = (JoinSet::new(), FastMap::default());
-        let (mut slot_maps, mut cut_off) = (self.cluster.as_ref().map(|cluster| cluster.map()), Vec::new());
+        let mut tasks = JoinSet::new();
+        let mut probes = FastMap::default();
+        let mut slot_maps = self.cluster.as_ref().map(|cluster| cluster.map());
+        let mut cut_off = Vec::new();
         self.apply_cluster_views();
         loop {
             if self.has_new_views.get() {
@@ -91,7 +93,8 @@ impl ConfirmationMonitor {
         while tasks.try_join_next().is_some() {}
         for server in servers {
             if !probes.contains_key(server) {
-                let (monitor, address) = (self.clone(), server.clone());
+                let monitor = self.clone();
+                let address = server.clone();
                 let probe = async move || monitor.poll_server(&address).await;
                 let task = tasks.spawn_local(restart_on_panic("confirming the master", probe));
                 probes.insert(server.clone(), task);
@@ -101,10 +104,11 @@ impl ConfirmationMonitor {
 
     async fn poll_server(&self, server: &Address) {
         let limit = Duration::from_millis(self.confirmation.timing.validity_ms).max(REPLY_TIMEOUT_MIN);
-        let (endpoint, key) =
-            (Endpoint { address: server.clone(), ..self.template.clone() }, LinkKey::for_service_user(0));
+        let endpoint = Endpoint { address: server.clone(), ..self.template.clone() };
+        let key = LinkKey::for_service_user(0);
         loop {
-            let (started_at, sent_at) = (Instant::now(), self.confirmation.now());
+            let started_at = Instant::now();
+            let sent_at = self.confirmation.now();
             match self.settings.connect_for_discovery(&endpoint, &key, limit.max(self.settings.connect_timeout)).await {
                 Ok(mut link) => loop {
                     let polled_at = Instant::now();

@@ -51,7 +51,8 @@ impl ReplicationReport {
             let replicas = listed.map(|replica| Address::Tcp { host: replica.host, port: replica.port }).collect();
             return Some(ReplicationReport::Master { position, replicas });
         }
-        let (is_announced, has_priority) = (info.is_announced(), info.is_promotable());
+        let is_announced = info.is_announced();
+        let has_priority = info.is_promotable();
         Some(ReplicationReport::Replica { master: info.master()?, position, is_announced, has_priority })
     }
 }

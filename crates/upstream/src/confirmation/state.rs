@@ -309,7 +309,8 @@ mod tests {
                 self.now_ms += 100;
                 self.state.tick(self.peers, at(self.now_ms));
             }
-            let (verdict, now) = (self.state.verdict(b"k", at(self.now_ms)), at(self.now_ms));
+            let verdict = self.state.verdict(b"k", at(self.now_ms));
+            let now = at(self.now_ms);
             assert_eq!(verdict == Verdict::Confirmed, now < self.state.all_valid_until(now));
             verdict
         }

@@ -104,7 +104,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_distant_server_answers_the_first_attempt_and_gets_few_others_at_a_time() {
-        let (race, running, mut number) = (AttemptRace::new(Some(INTERVAL)), Rc::new(()), 0);
+        let race = AttemptRace::new(Some(INTERVAL));
+        let running = Rc::new(());
+        let mut number = 0;
         let attempt = || {
             number += 1;
             let running = running.clone();
@@ -132,7 +134,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_callers_share_their_further_attempts_and_all_connect_soon_after_the_server_is_back() {
-        let (race, unanswered) = (AttemptRace::new(Some(INTERVAL)), Cell::new(0));
+        let race = AttemptRace::new(Some(INTERVAL));
+        let unanswered = Cell::new(0);
         let back_at = Instant::now() + INTERVAL * 10;
         let attempt = || async {
             if Instant::now() < back_at {

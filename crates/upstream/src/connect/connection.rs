@@ -111,7 +111,9 @@ impl ConnectedLink {
         });
         // Go on to read even if the write fails: the server may have sent an error before it closed the connection.
         let write_result = write_all.await.map_err(broken);
-        let (mut scanner, mut frames, mut frame) = (ReplyScanner::new(), Vec::with_capacity(replies), Vec::new());
+        let mut scanner = ReplyScanner::new();
+        let mut frames = Vec::with_capacity(replies);
+        let mut frame = Vec::new();
         let invalid = |error| ConnectError::Unreachable(format!("invalid handshake reply: {error}").into());
         let mut chunk = vec![0u8; 4096];
         while frames.len() < replies {

@@ -95,7 +95,9 @@ impl LinkHandshake<'_> {
 
     async fn run_with_id_queries(&mut self) -> ConnectResult<()> {
         let key = self.key;
-        let (mut has_protocol, mut has_db, mut has_info) = (key.resp == Resp::V2, key.db == 0, false);
+        let mut has_protocol = key.resp == Resp::V2;
+        let mut has_db = key.db == 0;
+        let mut has_info = false;
         if matches!(key.identity, Identity::Named(_) | Identity::Mirrored(_)) {
             // Query the IDs with Lockgate's own credentials, because the client's user may not be allowed to.
             self.query_ids(service_credentials(self.endpoint)).await?;
@@ -137,7 +139,8 @@ impl LinkHandshake<'_> {
 
     /// Logs in as Lockgate's own user, queries the client ID and run ID, and logs out with `RESET`. Returns whether the query is done.
     async fn query_ids_and_log_out(&mut self) -> ConnectResult<bool> {
-        let (service, reset) = (service_credentials(self.endpoint), command_bytes(&[b"RESET"]));
+        let service = service_credentials(self.endpoint);
+        let reset = command_bytes(&[b"RESET"]);
         if service.is_none() || !self.link.try_command(&reset).await? {
             return Ok(false);
         }
@@ -156,7 +159,9 @@ impl LinkHandshake<'_> {
             requests.push(command_bytes(&[b"CLIENT", b"SETNAME", name.as_bytes()]));
         }
         let replies = self.link.request_many(&requests.concat(), requests.len()).await?;
-        let (link, id, info) = (&mut *self.link, &replies[first], &replies[first + 1]);
+        let link = &mut *self.link;
+        let id = &replies[first];
+        let info = &replies[first + 1];
         link.client_id = decode(id).ok().and_then(|id| u64::try_from(id.as_integer()?).ok()).unwrap_or(0);
         link.is_server_busy = is_busy_error(id);
         link.run_id = info_field(info, "run_id").map(Rc::from);

@@ -103,7 +103,8 @@ pub async fn check_compatibility(endpoint: &Endpoint, connector: &Connector, lim
 
 /// Checks that a node listed in a cluster URL is usable and is in cluster mode.
 pub async fn check_cluster_node(endpoint: &Endpoint, connector: &Connector, limit: Duration) -> CompatibilityResult {
-    let (key, limits) = (LinkKey::for_service_user(0), ConnectOptions::with_timeout(limit));
+    let key = LinkKey::for_service_user(0);
+    let limits = ConnectOptions::with_timeout(limit);
     match open_connection(endpoint, &key, HandshakeMode::Full, connector, limits, Duration::ZERO).await {
         Ok(connected) => Ok((!connected.is_cluster_node).then_some(Incompatibility::NotACluster)),
         Err(error) => classify_connect_error(endpoint, &error),

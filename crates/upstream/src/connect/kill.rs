@@ -100,7 +100,8 @@ impl ClientKillQueue {
     }
 
     pub(crate) fn targets(&self) -> Vec<ClientKillTarget> {
-        let (lost, suspects) = (self.lost_links.borrow(), self.silent_links.borrow());
+        let lost = self.lost_links.borrow();
+        let suspects = self.silent_links.borrow();
         let silent = suspects
             .iter()
             .filter_map(|suspect| Some((suspect.kill_handle.clone(), Some(suspect.upgrade_if_silent()?))));

@@ -24,12 +24,14 @@ pub(super) async fn connect_with_valid_password(
         return connect(endpoint).await;
     };
     let is_refused = |outcome: &ConnectResult| matches!(outcome, Err(ConnectError::Refused(line)) if is_wrong_password(line) || is_noauth(line));
-    let (tried, previous) = (endpoint.current_password(), password.previous());
+    let tried = endpoint.current_password();
+    let previous = password.previous();
     let outcome = connect(endpoint).await;
     if !is_refused(&outcome) {
         return outcome;
     }
-    let (read, started_at) = (password.request_read(), Instant::now());
+    let read = password.request_read();
+    let started_at = Instant::now();
     if let Some(previous) = previous {
         let outcome = connect(&endpoint.with_fixed_password(previous)).await;
         if !is_refused(&outcome) {

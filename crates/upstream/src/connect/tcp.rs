@@ -54,7 +54,8 @@ impl KnownNames {
         patience: Duration,
         look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
     ) -> io::Result<Vec<SocketAddr>> {
-        let (this, name) = (self.clone(), host.to_owned());
+        let this = self.clone();
+        let name = host.to_owned();
         let mut lookup = tokio::task::spawn_blocking(move || {
             let asked_at = Instant::now();
             look_up(&name).map(|addresses| this.record_answer(name, asked_at, addresses))
@@ -114,7 +115,8 @@ mod tests {
 
     #[test]
     fn a_late_answer_does_not_replace_a_newer_one() {
-        let (names, now) = (KnownNames::default(), Instant::now());
+        let names = KnownNames::default();
+        let now = Instant::now();
         names.record_answer("redis".into(), now + LONG, vec![NEW]);
         assert_eq!(names.record_answer("redis".into(), now, vec![OLD]), [NEW]);
     }

@@ -45,12 +45,14 @@ pub struct EmbeddedUpstream {
 pub fn start(options: &EmbeddedOptions) -> Result<EmbeddedUpstream, EmbeddedStartError> {
     let program = find_server_program()?;
     let folder = DataFolder::open(options.data_dir.as_deref())?;
-    let (socket_path, connections_max) = (folder.socket_path.clone(), options.connections_max);
+    let socket_path = folder.socket_path.clone();
+    let connections_max = options.connections_max;
     // A leftover server is not in `/proc` if it runs in another container, or as another user.
     if orphan::server_pids_in_folder(&folder.path).is_empty() && orphan::responds_to_ping(&socket_path) {
         return Err(EmbeddedStartError::UnknownServer { socket: socket_path });
     }
-    let (data_folder, syncs_each_write) = (folder.path.clone(), options.syncs_each_write);
+    let data_folder = folder.path.clone();
+    let syncs_each_write = options.syncs_each_write;
     let server = EmbeddedServer { program, data_folder, socket_path, connections_max, syncs_each_write };
     let supervisor = ServerSupervisor::start(server).map_err(EmbeddedStartError::Thread)?;
     if !supervisor.wait_until_responsive(SERVER_STARTUP_TIMEOUT) {

@@ -158,7 +158,8 @@ impl EpochGate {
 
     /// Resolves when `epoch` is open or has been left, or when an attempt to open it has failed.
     pub async fn wait_for_decision(&self, epoch: &Epoch) -> Result<(), AdmissionError> {
-        let (mut decisions, failures_before) = (self.decisions.subscribe(), epoch.failures.lock().0);
+        let mut decisions = self.decisions.subscribe();
+        let failures_before = epoch.failures.lock().0;
         let arrived_at = Instant::now();
         self.request_opening();
         while !epoch.is_open() && !epoch.is_left() {

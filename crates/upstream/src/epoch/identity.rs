@@ -26,7 +26,8 @@ impl MasterIdentity {
                 .map(|byte| char::from(*byte))
                 .collect()
         };
-        let (run_id, replication_id): (String, String) = (text(run_id), text(info.replication_id()));
+        let run_id: String = text(run_id);
+        let replication_id: String = text(info.replication_id());
         let is_replica = info.is_replica();
         let epoch_name = match () {
             () if is_replica || (run_id.is_empty() && replication_id.is_empty()) => String::new(),

@@ -202,7 +202,8 @@ impl DedicatedLink {
                 }
                 let scan = self.scanner.scan(&chunk, 1).map_err(io::Error::other)?;
                 let rest = chunk.split_off(scan.consumed_bytes);
-                let (piece, is_complete) = (std::mem::replace(&mut chunk, rest), scan.complete_frames == 1);
+                let piece = std::mem::replace(&mut chunk, rest);
+                let is_complete = scan.complete_frames == 1;
                 match &mut error {
                     Some(line) => line.extend_from_slice(&piece),
                     // Drop pushes: other connections caused them, and nobody receives them here.

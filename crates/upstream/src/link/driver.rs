@@ -51,7 +51,9 @@ impl Link {
         self.kill_handle.replace(connected.kill_handle);
         self.may_stall_pipelines.set(connected.may_stall_pipelines);
         let ConnectedLink { reader, writer, requires_master, .. } = connected;
-        let (scanner, sinks_to_flush, partial_push_frame) = (ReplyScanner::new(), Vec::new(), Vec::new());
+        let scanner = ReplyScanner::new();
+        let sinks_to_flush = Vec::new();
+        let partial_push_frame = Vec::new();
         let mut io = LinkIo {
             reader,
             writer,

@@ -66,8 +66,8 @@ impl FramedConnection {
             }
             self.unscanned_range.start += used;
             if let Some(head) = head {
-                let (bytes, is_too_long) =
-                    (std::mem::take(&mut self.partial_frame), std::mem::take(&mut self.is_frame_too_long));
+                let bytes = std::mem::take(&mut self.partial_frame);
+                let is_too_long = std::mem::take(&mut self.is_frame_too_long);
                 return Ok(Some(Frame { type_byte: head.type_byte, bytes: (!is_too_long).then_some(bytes) }));
             }
         }

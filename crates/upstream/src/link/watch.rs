@@ -64,13 +64,16 @@ impl<T> Drop for WatchLink<T> {
 
 impl<T> WatchLink<T> {
     pub fn new(connection: ConnectedLink) -> Self {
-        let (connection, expected_replies) = (FramedConnection::new(connection), VecDeque::new());
+        let connection = FramedConnection::new(connection);
+        let expected_replies = VecDeque::new();
         WatchLink { connection, expected_replies, subscriber: None, may_get_unmarked_messages: false }
     }
 
     pub(crate) fn with_subscriber(commands: ConnectedLink, messages: ConnectedLink) -> Self {
-        let (mut link, connection) = (WatchLink::new(commands), FramedConnection::new(messages));
-        let (subscriptions, pinged_at) = (VecDeque::new(), Instant::now());
+        let mut link = WatchLink::new(commands);
+        let connection = FramedConnection::new(messages);
+        let subscriptions = VecDeque::new();
+        let pinged_at = Instant::now();
         link.subscriber = Some(Box::new(Subscriber { connection, subscriptions, pinged_at, is_pong_pending: false }));
         link
     }

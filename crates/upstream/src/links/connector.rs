@@ -70,8 +70,8 @@ impl ServerConnector {
             Some(_) => ServerHealth::new_unregistered(&endpoint.address),
             None => context.servers.get_or_insert(&endpoint.address),
         };
-        let (peer_monitor, (is_former, demoted)) =
-            (DeadPeerMonitor::new(context.settings.keepalive), Default::default());
+        let peer_monitor = DeadPeerMonitor::new(context.settings.keepalive);
+        let (is_former, demoted) = Default::default();
         let settings = context.settings.clone();
         ServerConnector {
             attempts: AttemptRace::new(settings.attempt_interval()),

@@ -48,7 +48,8 @@ pub struct DedicatedLinks {
 
 impl DedicatedLinks {
     pub(super) fn new(reachability: Rc<Reachability>, failover: Weak<dyn FailoverObserver>) -> Rc<DedicatedLinks> {
-        let (connector, half_open_permits) = (reachability.connector.clone(), Semaphore::new(HALF_OPEN_CONNECTS_MAX));
+        let connector = reachability.connector.clone();
+        let half_open_permits = Semaphore::new(HALF_OPEN_CONNECTS_MAX);
         let (idle, is_opening_spare) = Default::default();
         Rc::new(DedicatedLinks { connector, reachability, failover, idle, is_opening_spare, half_open_permits })
     }
@@ -130,7 +131,8 @@ impl DedicatedLinks {
         {
             return;
         }
-        let (this, key) = (self.clone(), key.clone());
+        let this = self.clone();
+        let key = key.clone();
         tokio::task::spawn_local(async move {
             if let Ok(connected) = this.reachability.connect(&key).await {
                 this.put_back(DedicatedLink::new(key, connected, None, this.failover.clone()));
@@ -187,7 +189,8 @@ impl DedicatedLinks {
             return;
         }
         link.permit = None;
-        let (this, credentials) = (self.clone(), link.key().credentials(&self.connector.endpoint));
+        let this = self.clone();
+        let credentials = link.key().credentials(&self.connector.endpoint);
         tokio::task::spawn_local(async move {
             let limit = this.connector.settings.connect_timeout;
             if let Ok(Some(link)) =

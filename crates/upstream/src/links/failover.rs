@@ -40,7 +40,8 @@ pub struct FailoverHandler {
 impl FailoverHandler {
     pub(super) fn new(shared_links: Rc<SharedLinks>) -> Rc<FailoverHandler> {
         let (replacing_run_seen, replacement_checked_at, saw_readonly_error) = Default::default();
-        let (connector, reachability) = (shared_links.connector.clone(), shared_links.reachability.clone());
+        let connector = shared_links.connector.clone();
+        let reachability = shared_links.reachability.clone();
         Rc::new_cyclic(|owner: &Weak<FailoverHandler>| {
             let dedicated_links = DedicatedLinks::new(reachability.clone(), owner.clone());
             FailoverHandler {
@@ -59,7 +60,8 @@ impl FailoverHandler {
     pub fn mark_former_master(&self) {
         self.connector.set_former_master(true);
         self.dedicated_links.close_idle_matching(&|_| true);
-        let (connector, shared) = (self.connector.clone(), self.shared_links.clone());
+        let connector = self.connector.clone();
+        let shared = self.shared_links.clone();
         tokio::task::spawn_local(async move {
             // Retire the links in a separate task, because the caller may be running inside a reply delivery of one of them.
             shared.all_links().iter().for_each(|link| link.retire());
@@ -85,7 +87,8 @@ impl FailoverHandler {
             return;
         }
         self.replacement_checked_at.set(Some(Instant::now()));
-        let (connector, reachability) = (self.connector.clone(), self.reachability.clone());
+        let connector = self.connector.clone();
+        let reachability = self.reachability.clone();
         tokio::task::spawn_local(async move {
             let key = LinkKey { resp: Resp::V3, ..connector.service_link_key() };
             if reachability.connect(&key).await.is_ok_and(|new| new.run_id.is_some_and(|new| new != run_id)) {

@@ -118,7 +118,8 @@ async fn idle_link_is_reused_if_its_key_matches_and_it_has_no_unread_data() {
 #[tokio::test(start_paused = true)]
 async fn idle_links_are_limited_and_expire() {
     let mut idle = IdleLinks::default();
-    let (mut upstreams, free) = (Vec::new(), std::cell::Cell::new(0));
+    let mut upstreams = Vec::new();
+    let free = std::cell::Cell::new(0);
     let mut put = |idle: &mut IdleLinks, db| {
         let (link, upstream) = link(key(db, Resp::V2));
         idle.put(link, || free.get());
@@ -145,7 +146,8 @@ async fn idle_links_are_limited_and_expire() {
 #[test]
 fn dropping_a_permit_releases_it() {
     let in_use = Arc::new(AtomicUsize::new(0));
-    let (one, two) = (DedicatedLinkPermit::try_acquire(&in_use, 2), DedicatedLinkPermit::try_acquire(&in_use, 2));
+    let one = DedicatedLinkPermit::try_acquire(&in_use, 2);
+    let two = DedicatedLinkPermit::try_acquire(&in_use, 2);
     assert!(one.is_some() && two.is_some() && DedicatedLinkPermit::try_acquire(&in_use, 2).is_none());
     drop(one);
     assert!(DedicatedLinkPermit::try_acquire(&in_use, 2).is_some());

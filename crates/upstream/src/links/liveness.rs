@@ -93,7 +93,8 @@ pub(crate) fn call_several_on_link(
 /// The caller of a lost request checks what it has done. On a link that is still open, that check could overtake the request.
 #[cold]
 fn wait_for_kills(owner: &dyn LinkOwner) -> LocalBoxFuture<'static, ()> {
-    let (servers, deadline) = (owner.servers(), Instant::now() + KILL_WAIT_MAX);
+    let servers = owner.servers();
+    let deadline = Instant::now() + KILL_WAIT_MAX;
     Box::pin(async move {
         for server in servers {
             let _ = tokio::time::timeout_at(deadline, server.wait_for_kills()).await;
@@ -170,7 +171,8 @@ impl DeadLinkDetector {
             return result.clone();
         }
         let connector = &self.reachability.connector;
-        let (key, limit) = (connector.service_link_key(), connector.settings.connect_timeout);
+        let key = connector.service_link_key();
+        let limit = connector.settings.connect_timeout;
         let result = match self.reachability.connect_with_timeout(HandshakeMode::Full, &key, limit).await {
             Ok(connected) if connected.is_server_busy => LivenessProbeResult::Busy,
             Err(ConnectError::Refused(line)) if is_busy_error(&line) || is_max_clients_error(&line) => {

@@ -54,7 +54,8 @@ impl LostLinkKiller {
             return Ok(());
         }
         // Read the queue as late as possible, so that links that were only slow have received their replies and are spared.
-        let (targets, run_id) = (self.queue.targets(), connected.run_id.clone());
+        let targets = self.queue.targets();
+        let run_id = connected.run_id.clone();
         // Kill only connections to this run of the server: after a restart, the same client ID belongs to another connection.
         let is_same_run = |handle: &KillHandle| run_id.as_ref() == Some(&handle.run_id);
         let silent = targets.iter().filter(|(handle, link)| link.is_some() && is_same_run(handle));

@@ -159,7 +159,8 @@ impl ServerLinks {
         {
             tokio::task::spawn_local(Self::follow_password(Rc::downgrade(&links), links.endpoint().current_password()));
         }
-        let (weak, health) = (Rc::downgrade(&links), links.server_health().clone());
+        let weak = Rc::downgrade(&links);
+        let health = links.server_health().clone();
         spawn_restart_on_panic("closing links to a replaced server", async move || {
             loop {
                 let changed = health.server_changed.notified();
@@ -203,7 +204,8 @@ impl ServerLinks {
             else {
                 continue;
             };
-            let (endpoint, settings) = (links.endpoint().with_fixed_password(password), links.settings());
+            let endpoint = links.endpoint().with_fixed_password(password);
+            let settings = links.settings();
             let key = LinkKey::for_service_user(0);
             if settings.connect_for_discovery(&endpoint, &key, settings.connect_timeout).await.is_ok() {
                 service_credentials(&endpoint).inspect(|credentials| links.shared.renew_service_logins(credentials));
@@ -357,15 +359,16 @@ impl ServerLinks {
 
     /// Opens a watch link as Lockgate's own user: one RESP3 connection, or else two of RESP2.
     pub async fn connect_watch_link<T>(&self) -> Result<WatchLink<T>, ConnectError> {
-        let (capabilities, mut refusal) = (&self.settings().capabilities, None);
+        let capabilities = &self.settings().capabilities;
+        let mut refusal = None;
         if !capabilities.lacks(Capability::Resp3) {
             match self.connect_for_watching(Resp::V3).await {
                 Err(ConnectError::Refused(line)) if is_resp3_refusal(&line) => refusal = Some(line),
                 connected => return connected.map(WatchLink::new),
             }
         }
-        let (commands, messages) =
-            (self.connect_for_watching(Resp::V2).await?, self.connect_for_watching(Resp::V2).await?);
+        let commands = self.connect_for_watching(Resp::V2).await?;
+        let messages = self.connect_for_watching(Resp::V2).await?;
         refusal.inspect(|line| capabilities.mark_missing(Capability::Resp3, line));
         Ok(WatchLink::with_subscriber(commands, messages))
     }

@@ -60,7 +60,8 @@ impl Reachability {
             connect_ended: Notify::new(),
             on_recovered,
         });
-        let (weak, queue) = (Rc::downgrade(&this), this.lost_link_killer.queue.clone());
+        let weak = Rc::downgrade(&this);
+        let queue = this.lost_link_killer.queue.clone();
         spawn_restart_on_panic("killing lost links", async move || connect_to_kill_lost_links(&weak, &queue).await);
         this
     }
@@ -89,7 +90,8 @@ impl Reachability {
                 && is_max_clients_error(line)
                 && let Some(times) = LOG_LIMITER.record_occurrence()
             {
-                let (upstream, why) = (&self.connector.endpoint.address, String::from_utf8_lossy(line));
+                let upstream = &self.connector.endpoint.address;
+                let why = String::from_utf8_lossy(line);
                 tracing::warn!(%upstream, times, "a client gets no dedicated link: {}", why.trim_start_matches('-'));
             }
             outcome
@@ -137,8 +139,10 @@ impl Reachability {
 
     /// Whether the outage goes on, because the master that `connected` has reached does not take writes yet.
     async fn is_awaiting_replicas(&self, connected: &ConnectedLink) -> bool {
-        let (connector, identity) = (&self.connector, &connected.identity);
-        let (check, hold) = (&connector.server_health.write_check, connector.settings.recovery_wait);
+        let connector = &self.connector;
+        let identity = &connected.identity;
+        let check = &connector.server_health.write_check;
+        let hold = connector.settings.recovery_wait;
         if identity.epoch_name.is_empty()
             || !check.lock().on_connect(&identity.epoch_name, identity.was_promoted(), hold, Instant::now())
         {
@@ -146,7 +150,8 @@ impl Reachability {
         }
         // `INFO` does not say how many replicas are needed.
         let refuses_writes = async {
-            let (key, limit) = (connector.service_link_key(), connector.silence_timeout());
+            let key = connector.service_link_key();
+            let limit = connector.silence_timeout();
             let mut link = connector.connect(HandshakeMode::Minimal, &key, limit).await.ok()?;
             let reply = tokio::time::timeout(limit, link.request_one(&command_bytes(EMPTY_WRITE))).await;
             Some(reply.ok()?.ok()?.starts_with(b"-NOREPLICAS"))

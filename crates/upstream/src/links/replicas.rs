@@ -172,7 +172,8 @@ impl ReplicaWaitBatcher {
             }
             let mut outcomes = Vec::with_capacity(batch.len());
             for (value, pttl) in reads {
-                let (get_reply, pttl_reply) = (value.await?, pttl.await?);
+                let get_reply = value.await?;
+                let pttl_reply = pttl.await?;
                 let status = ReplicationStatus { replicas_acked, replicas_needed, get_reply, pttl_reply };
                 outcomes.push(ReplicaWaitOutcome::Waited(status));
             }

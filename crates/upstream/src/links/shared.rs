@@ -62,7 +62,8 @@ impl LinkOwner for SharedLinks {
 impl SharedLinks {
     pub(super) fn new(reachability: Rc<Reachability>, auth_check: Rc<AuthCheck>) -> Rc<SharedLinks> {
         let (pools, stuck_monitor, stalled_pipelines, is_master_known, epoch) = Default::default();
-        let (connector, link_liveness) = (reachability.connector.clone(), DeadLinkDetector::new(reachability.clone()));
+        let connector = reachability.connector.clone();
+        let link_liveness = DeadLinkDetector::new(reachability.clone());
         let this = Rc::new(Self {
             connector,
             reachability,
@@ -74,7 +75,8 @@ impl SharedLinks {
             is_master_known,
             epoch,
         });
-        let (weak, monitor) = (Rc::downgrade(&this), this.stuck_monitor.clone());
+        let weak = Rc::downgrade(&this);
+        let monitor = this.stuck_monitor.clone();
         spawn_restart_on_panic("detecting stuck links", async move || {
             monitor.run(|| Some(weak.upgrade()?.bypass_stuck_links())).await
         });
@@ -83,7 +85,8 @@ impl SharedLinks {
 
     /// The link pool for plain client commands with the link key `key`.
     pub fn pool(&self, key: LinkKey) -> Rc<LinkPool> {
-        let (key, mut pools) = (self.connector.normalize_link_key(key), self.pools.borrow_mut());
+        let key = self.connector.normalize_link_key(key);
+        let mut pools = self.pools.borrow_mut();
         if pools.len() >= LINK_POOLS_MAX && !pools.contains_key(&key) {
             pools.retain(|_, pool| pool.close_idle(Duration::MAX));
         }
@@ -248,7 +251,8 @@ impl SharedLinks {
 
     /// Runs `link` until it closes. Holds `self` only while connecting, so that an open link does not keep the pools alive.
     async fn run_link(self: Rc<Self>, link: Rc<Link>, key: LinkKey, holder: LinkHolder) {
-        let (weak, read_buffer) = (Rc::downgrade(&self), self.connector.context.read_buffer.clone());
+        let weak = Rc::downgrade(&self);
+        let read_buffer = self.connector.context.read_buffer.clone();
         let openings = self.connector.server_health.breaker_open_count();
         let ended = link.clone().run_until_closed(self.connect(&key, holder), read_buffer).await;
         link.notify_closed();
@@ -269,8 +273,8 @@ impl SharedLinks {
     }
 
     async fn connect(self: Rc<Self>, key: &LinkKey, holder: LinkHolder) -> ConnectResult {
-        let (mode, started_at) =
-            (HandshakeMode::Named(&self.connector.settings.client_name), tokio::time::Instant::now());
+        let mode = HandshakeMode::Named(&self.connector.settings.client_name);
+        let started_at = tokio::time::Instant::now();
         let connected = self.reachability.connect_for(holder, mode, key).await?;
         self.is_master_known.set(Some(false));
         (self.connector.context.on_connected)(connected.server_time_us, started_at.elapsed());
@@ -312,7 +316,8 @@ impl SharedLinks {
 
     /// Opens `links.shared` links each for data commands and lock scripts, as Lockgate's own user. Returns how many links it opened.
     pub(super) fn warm_up(self: &Rc<Self>) -> usize {
-        let (pool, mut opened) = (self.pool(self.connector.service_link_key()), 0);
+        let pool = self.pool(self.connector.service_link_key());
+        let mut opened = 0;
         for pool in [Lane::Data, Lane::Locks].map(|lane| pool.for_lane(lane)) {
             while self.reachability.require_available().is_ok()
                 && pool.links.borrow().len() < self.connector.settings.links_per_pool

@@ -25,7 +25,8 @@ impl StalledPipelineCheck {
     pub fn add(&self, link: &Rc<Link>) {
         let mut links = self.links.borrow_mut();
         links.retain(|checked| checked.link.strong_count() > 0);
-        let (link, detector) = (Rc::downgrade(link), StuckLinkDetector::default());
+        let link = Rc::downgrade(link);
+        let detector = StuckLinkDetector::default();
         links.push(CheckedLink { link, detector, resumed_at_read_count: None });
     }
 
@@ -34,7 +35,8 @@ impl StalledPipelineCheck {
         let mut has_pending = false;
         for checked in self.links.borrow_mut().iter_mut() {
             let Some(link) = checked.link.upgrade().filter(|link| link.may_stall_pipelines.get()) else { continue };
-            let (is_pending, read_count) = (link.pending_replies() > 0, link.socket_read_count());
+            let is_pending = link.pending_replies() > 0;
+            let read_count = link.socket_read_count();
             has_pending |= is_pending;
             // A stall always follows a reply, that to the blocked command, so a long pause needs only one request.
             if checked.detector.record_check(is_pending, read_count)

@@ -48,7 +48,8 @@ impl UpstreamInfo {
 
     /// The defaults that apply until the upstream has replied.
     pub fn builtin_defaults() -> UpstreamInfo {
-        let (table, acl_catalog) = (CommandTable::builtin(), Catalog::builtin());
+        let table = CommandTable::builtin();
+        let acl_catalog = Catalog::builtin();
         UpstreamInfo {
             table,
             acl_catalog,

@@ -186,7 +186,8 @@ mod tests {
     #[test]
     fn only_one_caller_probes_and_backoff_grows_with_each_reopening() {
         let mut scenario = Scenario::new(1, 2);
-        let (base, max_backoff) = (Duration::from_millis(50), Duration::from_secs(1));
+        let base = Duration::from_millis(50);
+        let max_backoff = Duration::from_secs(1);
         let now = scenario.1;
         assert!(
             scenario.0.try_start_probe(now, max_backoff)

@@ -164,7 +164,8 @@ impl Capacity {
     ) -> Result<Opening<'_>, E> {
         let _turn = self.turn.lock().await;
         loop {
-            let (ended, files) = (self.opening_ended.notified(), Usage::of_open_files());
+            let ended = self.opening_ended.notified();
+            let files = Usage::of_open_files();
             {
                 let mut state = self.state.lock();
                 let room = room(state.latest_usage, files).or_else(|limit| at_limit(limit, &state).map(|()| 0))?;
@@ -235,7 +236,8 @@ mod tests {
 
     #[test]
     fn one_link_finds_out_for_all_who_wait_whether_the_server_is_still_full() {
-        let (capacity, full) = (Capacity::default(), Usage { used: 90, max: 100 });
+        let capacity = Capacity::default();
+        let full = Usage { used: 90, max: 100 };
         assert_eq!(capacity.record_new_link(Some(plain(full))), Some(LimitReached::Connections(full)));
         for (found, is_admitted) in [(full, false), (Usage { used: 1, max: 100 }, true)] {
             let first = capacity.begin_opening().now_or_never().unwrap().unwrap();

@@ -19,7 +19,8 @@ pub(crate) struct InfoPermissionCache {
 
 impl InfoPermissionCache {
     pub fn record(&self, user: &Identity, is_allowed: bool) {
-        let (hash, mut users) = (self.hasher.hash_one(user), self.allowed_user_hashes.lock());
+        let hash = self.hasher.hash_one(user);
+        let mut users = self.allowed_user_hashes.lock();
         if !is_allowed {
             users.remove(&hash);
         } else if users.len() < CACHED_USERS_MAX {

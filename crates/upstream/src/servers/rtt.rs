@@ -36,7 +36,8 @@ mod tests {
 
     #[test]
     fn timeout_grows_for_a_slow_server_and_stays_at_the_base_for_a_fast_one() {
-        let (mut estimator, base_timeout) = (RttEstimator::default(), Duration::from_secs(3));
+        let mut estimator = RttEstimator::default();
+        let base_timeout = Duration::from_secs(3);
         assert_eq!(estimator.adaptive_timeout(base_timeout), base_timeout);
         (0..20).for_each(|_| estimator.record(Duration::from_micros(300)));
         assert_eq!(estimator.adaptive_timeout(base_timeout), base_timeout);

@@ -51,7 +51,9 @@ mod tests {
 
     #[test]
     fn only_a_new_master_is_waited_for_and_only_once() {
-        let (mut check, start, hold) = (WriteCheck::default(), Instant::now(), Duration::from_secs(2));
+        let mut check = WriteCheck::default();
+        let start = Instant::now();
+        let hold = Duration::from_secs(2);
         assert!(!check.on_connect("a", false, hold, start), "a server that has been there all along");
         assert!(check.on_connect("b", false, hold, start));
         check.on_outage();

@@ -48,8 +48,8 @@ impl DeadPeerMonitor {
     pub fn new(silence_timeout: Duration) -> Rc<DeadPeerMonitor> {
         let peers = Rc::new(DeadPeerMonitor { writers: RefCell::default(), silence_timeout });
         if !silence_timeout.is_zero() {
-            let (weak, pause) =
-                (Rc::downgrade(&peers), (silence_timeout / PEER_CHECKS_PER_TIMEOUT).max(PEER_CHECK_INTERVAL_MIN));
+            let weak = Rc::downgrade(&peers);
+            let pause = (silence_timeout / PEER_CHECKS_PER_TIMEOUT).max(PEER_CHECK_INTERVAL_MIN);
             spawn_restart_on_panic("detecting dead peers", async move || {
                 loop {
                     tokio::time::sleep(pause).await;

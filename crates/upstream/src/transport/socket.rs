@@ -172,7 +172,8 @@ impl Socket {
                 (Reader::Tcp(r), Writer::Tcp(TcpWriter::new(w)))
             }
             Socket::Tls(stream, session) => {
-                let ((r, w), session) = (stream.into_split(), Rc::from(session));
+                let (r, w) = stream.into_split();
+                let session = Rc::from(session);
                 (Reader::Tls(r, Rc::clone(&session)), Writer::Tls(TcpWriter::new(w), session))
             }
             Socket::Unix(stream) => {

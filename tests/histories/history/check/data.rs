@@ -62,7 +62,8 @@ fn check_guarded_writes(history_index: &HistoryIndex, violations: &mut Vec<Viola
         }
         let Some(end) = history_index.end.filter(|_| !history_index.losses.loses_data()) else { continue };
         let total = end.guarded.get(key).copied().unwrap_or(0);
-        let (least, unknown) = (taken.count() as i64, writes.iter().filter(|write| write.is_unknown).count() as i64);
+        let least = taken.count() as i64;
+        let unknown = writes.iter().filter(|write| write.is_unknown).count() as i64;
         if total < least || total > least + unknown {
             let description = format!("'{key}': {least} updates, and {unknown} perhaps, made {total}");
             violations.push(Violation { rule: "a guarded update was lost", description });

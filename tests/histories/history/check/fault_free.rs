@@ -40,7 +40,8 @@ impl FaultFreePeriods {
         let mut faults: Vec<(u64, u64)> =
             self.spans.iter().filter(|span| affects_node(span, node)).map(|(from, until, _)| (*from, *until)).collect();
         faults.sort_unstable();
-        let (mut longest, mut whole_from) = ((from_us, from_us), from_us);
+        let mut longest = (from_us, from_us);
+        let mut whole_from = from_us;
         for (from, until) in faults.into_iter().chain([(until_us, until_us)]) {
             let whole_until = from.min(until_us);
             if whole_until.saturating_sub(whole_from) > longest.1 - longest.0 {

@@ -38,7 +38,8 @@ fn check_counter(history_index: &HistoryIndex, mut grants: Vec<(&Call, i64)>, vi
     grants.sort_by_key(|(call, _)| call.from_us);
     let mut by_end = grants.clone();
     by_end.sort_by_key(|(call, _)| call.until_us);
-    let (mut earlier_grants, mut highest) = (by_end.into_iter().peekable(), None::<(&Call, i64)>);
+    let mut earlier_grants = by_end.into_iter().peekable();
+    let mut highest = None::<(&Call, i64)>;
     for (call, fence) in &grants {
         while let Some(before) = earlier_grants.next_if(|(before, _)| before.until_us < call.from_us) {
             highest = highest.filter(|(_, fence)| *fence >= before.1).or(Some(before));

@@ -177,7 +177,8 @@ struct LeaseUpdate {
 
 /// Returns the earliest expiry of the lease: the minimum over all calls that may have been the last to set it.
 fn earliest_expiry_us(history_index: &HistoryIndex, calls: &[&Call], grant: &Grant) -> u64 {
-    let (granted_from, fence) = (grant.granted_between_us.0, grant.fence);
+    let granted_from = grant.granted_between_us.0;
+    let fence = grant.fence;
     let mut updates = Vec::new();
     for call in calls {
         let returned_this_fence = fence_of(call) == fence;

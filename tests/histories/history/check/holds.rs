@@ -94,7 +94,8 @@ fn check_stored_values(
     violations: &mut Vec<Violation>,
 ) {
     for grant in grants {
-        let (from, until) = (grant.granted_between_us.1, grant.held_until_us);
+        let from = grant.granted_between_us.1;
+        let until = grant.held_until_us;
         if from >= until {
             continue;
         }

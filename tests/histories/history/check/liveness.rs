@@ -120,7 +120,8 @@ fn check_stuck_waiters<'a>(
     let waiters = waiters::reconstruct(history_index, key, &grants[key]);
     for waiter in waiters.iter().filter(|waiter| wait_us(&waiter.call.op) > 0) {
         let waits_from = waiter.queued_since_us.unwrap_or(u64::MAX).min(waiter.call.from_us + ENQUEUE_DELAY_US);
-        let (others, mut free_of_all) = (other_keys(waiter, key), free_of_key.clone());
+        let others = other_keys(waiter, key);
+        let mut free_of_all = free_of_key.clone();
         // A multi-key call can only be granted while all its keys are free.
         for other in &others {
             let free_too = free_intervals(history_index, other);
@@ -130,7 +131,8 @@ fn check_stuck_waiters<'a>(
                 free_of_all.iter().flat_map(|span| -> Vec<(u64, u64)> { both(span) }).filter(is_long).collect();
         }
         let is_stuck = |(free_from, free_until): &&(u64, u64)| {
-            let (from, until) = (waits_from.max(*free_from), waiter.until_us.min(*free_until));
+            let from = waits_from.max(*free_from);
+            let until = waiter.until_us.min(*free_until);
             let (from, until) = fault_free.longest_for_node(waiter.call.node, from, until);
             let keys = || others.iter().copied().chain([key]);
             is_long(&(from, until)) && !keys().any(|key| was_held(key, from, until))

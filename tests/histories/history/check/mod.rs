@@ -218,7 +218,8 @@ fn wait_us(op: &Op) -> u64 {
 /// Formats a call for a violation report.
 fn describe_call(call: &Call) -> String {
     let node = call.node.map_or("around".into(), |node| format!("node {node}"));
-    let (from, until) = (call.from_us as f64 / 1000.0, call.until_us as f64 / 1000.0);
+    let from = call.from_us as f64 / 1000.0;
+    let until = call.until_us as f64 / 1000.0;
     format!(
         "[{from:.1} … {until:.1} ms, {node}, connection {}, call {}] {:?} {} {:?} → {:?}",
         call.conn, call.id, call.op, call.key, call.owner, call.outcome

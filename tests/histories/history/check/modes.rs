@@ -23,7 +23,8 @@ pub fn check(history_index: &HistoryIndex, violations: &mut Vec<Violation>) {
         }
     }
     for &(round, _) in &holds {
-        let (call, fence) = (&round.acquire, fence_of(&round.acquire));
+        let call = &round.acquire;
+        let fence = fence_of(&round.acquire);
         let present =
             holds.iter().filter(|(other, until_us)| (other.acquire.until_us..*until_us).contains(&call.until_us));
         let present: Vec<&Round> = present.map(|(other, _)| *other).collect();
@@ -68,7 +69,8 @@ fn fit_together(rounds: &[&Round]) -> bool {
 }
 
 fn has_passed(granted: &Round, waiter: &Round) -> bool {
-    let (first, second) = (&waiter.acquire, &granted.acquire);
+    let first = &waiter.acquire;
+    let second = &granted.acquire;
     (waiter.mode, granted.mode) != (Mode::Shared, Mode::Shared)
         && first.from_us + ENQUEUE_US < second.from_us
         && match fence_of(first) {

@@ -29,10 +29,8 @@ pub fn check<'a>(
             // Skip calls that were sent after the first waiter had finished.
             for second in waiters.iter().filter(|second| second.call.from_us < first.until_us.max(first.replied_us)) {
                 let Some(passed) = overtake_result(first, second) else { continue };
-                let (from, until) = (
-                    first.call.from_us.min(second.call.from_us),
-                    second.replied_us.max(first.queued_since_us.unwrap_or(0)),
-                );
+                let from = first.call.from_us.min(second.call.from_us);
+                let until = second.replied_us.max(first.queued_since_us.unwrap_or(0));
                 if !fault_free.covers(from, until) || was_forced_or_deleted(history_index, key, from, until) {
                     continue;
                 }
@@ -72,7 +70,8 @@ fn overtake_result(first: &Waiter, second: &Waiter) -> Option<bool> {
     // Scripts of other nodes may still use the old priority after the waiter's own node has confirmed the new one.
     let settled = first.final_level.filter(|(since_us, _)| since_us + PROMOTION_DELAY_US < second.decided_us);
     let settled = settled.map(|(_, level)| level).filter(|_| first.priority_levels.0 != first.priority_levels.1);
-    let (level, highest) = (settled.unwrap_or(first.priority_levels.0), second.priority_levels.1);
+    let level = settled.unwrap_or(first.priority_levels.0);
+    let highest = second.priority_levels.1;
     // `first` is ahead if it was queued earlier with at least the same priority, or has a higher one and was queued before the grant.
     let came_first = seen_us < second.call.from_us && level >= highest;
     let is_above = level > highest && seen_us < second.decided_us;

@@ -132,7 +132,8 @@ fn priority_levels(calls: &[&Call], call: &Call) -> ((u8, u8), Option<(u64, u8)>
     // A promotion without a reply may take effect at any later time.
     let promoted =
         promoted.filter(|(other, _)| !matches!(other.outcome, Outcome::Int(_)) || other.until_us >= call.from_us);
-    let (mut levels, mut final_level) = ((own, own), Some((call.from_us, own)));
+    let mut levels = (own, own);
+    let mut final_level = Some((call.from_us, own));
     for (other, level) in promoted {
         levels = (levels.0.min(level), levels.1.max(level));
         // The promotions are in the order in which they were sent.
@@ -155,7 +156,10 @@ fn polling_waiter<'a>(calls: &[&'a Call], call: &'a Call, grants: &'a [Grant<'a>
         Op::SetNx { ticket_ms, .. } => Some((*poll, ticket_ms * 1000)),
         _ => None,
     });
-    let (mut until_us, mut queued_since_us, mut last, mut keeps) = (call.from_us, None, call, true);
+    let mut until_us = call.from_us;
+    let mut queued_since_us = None;
+    let mut last = call;
+    let mut keeps = true;
     // The lock may have been reserved for the poller at any time since its last refused poll.
     let mut decided_us = call.from_us;
     for (poll, ticket_us) in polls {
@@ -172,7 +176,8 @@ fn polling_waiter<'a>(calls: &[&'a Call], call: &'a Call, grants: &'a [Grant<'a>
     }
     let grant = grant_of(last, grants);
     let until_us = grant.map_or(until_us, |grant| until_us.min(grant.granted_between_us.0));
-    let (levels, final_level) = ((NORMAL_PRIORITY, NORMAL_PRIORITY), Some((call.from_us, NORMAL_PRIORITY)));
+    let levels = (NORMAL_PRIORITY, NORMAL_PRIORITY);
+    let final_level = Some((call.from_us, NORMAL_PRIORITY));
     Some(Waiter {
         call,
         priority_levels: levels,

@@ -28,7 +28,8 @@ pub struct LinearizabilityStats {
 
 /// Checks the history of each key for linearizability.
 pub fn check_linearizability(history: &[Record]) -> (Vec<Violation>, LinearizabilityStats) {
-    let (mut found, mut stats) = (Vec::new(), LinearizabilityStats::default());
+    let mut found = Vec::new();
+    let mut stats = LinearizabilityStats::default();
     for (key, operations) in translate::by_key(history) {
         stats.operations += operations.len();
         match decide(&operations) {
@@ -89,7 +90,8 @@ fn shortest_failing_prefix(operations: &[TimedOperation]) -> Vec<TimedOperation>
         let cut_us = by_end.get(count.saturating_sub(1)).map_or(0, |timed| timed.until_us);
         operations.iter().filter(|timed| timed.from_us <= cut_us).map(|timed| timed.cut_at(cut_us)).collect()
     };
-    let (mut good, mut bad) = (0, by_end.len());
+    let mut good = 0;
+    let mut bad = by_end.len();
     while good + 1 < bad {
         let middle = usize::midpoint(good, bad);
         match decide(&prefix(middle)) {

@@ -32,7 +32,8 @@ impl HistoryBuilder {
     }
 
     fn lost(mut self, what: Loss, from_ms: u64, until_ms: u64) -> Self {
-        let (from_us, until_us) = (from_ms * 1000, until_ms * 1000);
+        let from_us = from_ms * 1000;
+        let until_us = until_ms * 1000;
         let fault = Fault { what: "test".into(), node: None, from_us, until_us, loses: Some(what), absence: None };
         self.0.push(Record::Fault(fault));
         self

@@ -35,7 +35,8 @@ impl TimedOperation {
 
 impl fmt::Display for TimedOperation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (from, until) = (self.from_us as f64 / 1000.0, self.until_us as f64 / 1000.0);
+        let from = self.from_us as f64 / 1000.0;
+        let until = self.until_us as f64 / 1000.0;
         write!(f, "[{from:.1} … {until:.1} ms] {}", self.description)
     }
 }

@@ -133,7 +133,8 @@ impl MultiServerUpstream {
             Topology::Quorum => rng.usize(self.server_indexes()),
             _ => wait_until("the key has a master", || self.master_of(key)),
         };
-        let (from_us, fails_over) = (parts.recorder.now_us(), fault.fails_over(self.topology));
+        let from_us = parts.recorder.now_us();
+        let fails_over = fault.fails_over(self.topology);
         if fails_over {
             self.allow_failover();
         }
@@ -154,7 +155,8 @@ impl MultiServerUpstream {
             _ => None,
         };
         let absence = fault.breaks_links().then_some(Absence::Unreachable);
-        let (what, until_us) = (format!("{fault:?} at server {master}"), parts.recorder.now_us());
+        let what = format!("{fault:?} at server {master}");
+        let until_us = parts.recorder.now_us();
         parts.recorder.record(Record::Fault(Fault { what, node: None, from_us, until_us, loses, absence }));
     }
 

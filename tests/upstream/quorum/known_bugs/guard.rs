@@ -126,7 +126,8 @@ fn an_idle_node_arms_the_guard_of_masters_that_restarted_from_an_old_snapshot() 
 #[test]
 fn a_guard_runs_from_the_restart_in_a_database_without_requests() {
     let mut quorum = Quorum::with(ServerKind::Redis70, "", SHORT_GUARD);
-    let (mut busy, mut rare) = (client(&quorum.lockgate, 0), client(&quorum.lockgate, 1));
+    let mut busy = client(&quorum.lockgate, 0);
+    let mut rare = client(&quorum.lockgate, 1);
     await_records(&quorum, &mut rare, 1);
     await_records(&quorum, &mut busy, 0);
     quorum.masters[1].restart_empty();

@@ -31,7 +31,8 @@ impl Traffic<'_> {
     /// Runs the applications, and other data beside them, for as long as `scenario` takes. Then it lets all holders finish.
     fn run(targets: &[SocketAddr], scenario: impl FnOnce(&Traffic)) -> Vec<Application> {
         let applications: Vec<_> = LIBRARIES.iter().map(|library| Application::new(library, targets)).collect();
-        let (data, should_stop) = (Relay::round_robin(targets), AtomicBool::new(false));
+        let data = Relay::round_robin(targets);
+        let should_stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             // The workers end with their drivers, also if the scenario panics.
             let drivers = [
@@ -147,7 +148,8 @@ fn run(topology: UpstreamKind, server: ServerKind, short_form: &[Step]) {
     println!("{name}: {} failovers, {lossy} of them with stalled replication; {reshardings} reshardings", steps.len());
     for application in &applications {
         let Log { checker, renewals, unknown_outcomes, .. } = &*application.log();
-        let (library, grants) = (application.library.adapter, checker.grants);
+        let library = application.library.adapter;
+        let grants = checker.grants;
         println!("{name}, {library}: {grants} grants, {renewals} renewals, {unknown_outcomes} unknown outcomes");
     }
 }

@@ -86,7 +86,8 @@ impl Application {
                 let name = format!("{family}:{adapter}:{{b}}:{id}");
                 // Zero is the library's default. That of redis-py is a lock that never expires, and cannot be renewed.
                 let lease_ms = if language == "python" { lease_ms } else { 0 };
-                let (session, port) = (driver.session(), self.balancer.addr().port());
+                let session = driver.session();
+                let port = self.balancer.addr().port();
                 session.expect(&format!("open {adapter} {port} {name} {lease_ms} app-{instance}"), "opened").unwrap();
                 if id == 0 {
                     session.expect("wait", "granted").unwrap();

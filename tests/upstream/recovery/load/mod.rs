@@ -152,13 +152,15 @@ impl Worker<'_> {
 
     fn acquire(&mut self, key: &str, ttl_ms: u64, wait_ms: u64) -> Option<Hold> {
         let owner = format!("owner-{}", self.load.last_owner.fetch_add(1, Ordering::Relaxed));
-        let (ttl, wait, is_library) = (ttl_ms.to_string(), wait_ms.to_string(), fastrand::u8(..3) == 0);
+        let ttl = ttl_ms.to_string();
+        let wait = wait_ms.to_string();
+        let is_library = fastrand::u8(..3) == 0;
         let args: &[&str] = match is_library {
             true => &["SET", key, &owner, "NX", "PX", &ttl],
             false => &["LOCK.ACQUIRE", key, &owner, "TTL", &ttl, "WAIT", &wait],
         };
-        let (fence_floor, until) =
-            (self.load.checker().highest_fence(), Instant::now() + Duration::from_millis(ttl_ms));
+        let fence_floor = self.load.checker().highest_fence();
+        let until = Instant::now() + Duration::from_millis(ttl_ms);
         let fence = match self.try_call(self.node, args) {
             Ok(Reply::Nil) => return None,
             Ok(reply) => (!is_library).then(|| reply.int()),
@@ -174,7 +176,8 @@ impl Worker<'_> {
     }
 
     fn extend(&mut self, hold: &mut Hold) {
-        let (ttl, until) = (LONG_MS.to_string(), Instant::now() + Duration::from_millis(LONG_MS));
+        let ttl = LONG_MS.to_string();
+        let until = Instant::now() + Duration::from_millis(LONG_MS);
         let args: &[&str] = match hold.fence {
             None => &["EVAL", RENEW_SCRIPT, "1", &hold.key, &hold.owner, &ttl],
             Some(_) => &["LOCK.EXTEND", &hold.key, &hold.owner, &ttl],

@@ -40,7 +40,8 @@ impl Connection {
     }
 
     async fn run(&mut self, Step(commands, replies): &Step, on_reply: impl Fn()) -> Result<()> {
-        let (Connection(stream, scanner), mut left) = (self, *replies);
+        let Connection(stream, scanner) = self;
+        let mut left = *replies;
         stream.write_all(commands.as_bytes()).await?;
         while left > 0 {
             let bytes = stream.fill_buf().await?;
@@ -76,7 +77,9 @@ async fn repeat(client: Client, reply_count: Rc<Cell<u64>>, warm_count: Rc<Cell<
 pub async fn run() -> Result<()> {
     let mut lines = BufReader::new(stdin()).lines();
     let clients: Vec<Client> = serde_json::from_str(&lines.next_line().await?.unwrap_or_default())?;
-    let (client_count, reply_count, warm_count) = (clients.len(), Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+    let client_count = clients.len();
+    let reply_count = Rc::new(Cell::new(0));
+    let warm_count = Rc::new(Cell::new(0));
     let mut tasks = JoinSet::new();
     for client in clients {
         tasks.spawn_local(repeat(client, reply_count.clone(), warm_count.clone()));
@@ -87,9 +90,11 @@ pub async fn run() -> Result<()> {
         }
         println!("ready");
         while let Some(line) = lines.next_line().await? {
-            let (started_at, before) = (Instant::now(), reply_count.get());
+            let started_at = Instant::now();
+            let before = reply_count.get();
             tokio::time::sleep(Duration::from_secs_f64(line.parse()?)).await;
-            let (replies, seconds) = (reply_count.get() - before, started_at.elapsed().as_secs_f64());
+            let replies = reply_count.get() - before;
+            let seconds = started_at.elapsed().as_secs_f64();
             println!("{}", serde_json::json!({"replies": replies, "seconds": seconds}));
         }
         Ok(())

@@ -27,7 +27,8 @@ async fn relay(mut client: TcpStream, target: u16, delay: Duration) -> Result<()
     let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, target)).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let ((mut from_client, mut to_client), (from_server, mut to_server)) = (client.split(), server.split());
+    let (mut from_client, mut to_client) = client.split();
+    let (from_server, mut to_server) = server.split();
     let (sender, mut receiver) = unbounded_channel();
     let receive = async move {
         let mut buffer = vec![0; BUFFER_BYTES];

@@ -73,9 +73,12 @@ fn read_records(
     deadline: Instant,
     records: &mut Vec<Vec<u8>>,
 ) -> io::Result<(Option<u64>, bool)> {
-    let (blocks, hash) = (log.index().update(deadline)?, name_hash(&filter.key.name));
+    let blocks = log.index().update(deadline)?;
+    let hash = name_hash(&filter.key.name);
     let (since_ms, until_ms) = filter.unix_ms.clone().into_inner();
-    let (mut room, mut earlier_room, mut has_gap) = (filter.count, EARLIER_EVENTS_MAX, false);
+    let mut room = filter.count;
+    let mut earlier_room = EARLIER_EVENTS_MAX;
+    let mut has_gap = false;
     for block in blocks.iter().filter(|block| block.earliest_ms <= until_ms) {
         if room == 0 || earlier_room == 0 {
             break;
@@ -115,7 +118,8 @@ fn has_gap_in_range(block: &AuditBlock, filter: &Filter) -> bool {
 
 /// The next page of keys. Blocks.
 pub(super) fn find_keys(log: &AuditLog, filter: &Filter, deadline: Instant) -> KeyPage {
-    let (mut finder, mut page) = (KeyFinder::new(filter), KeyPage::default());
+    let mut finder = KeyFinder::new(filter);
+    let mut page = KeyPage::default();
     let until_ms = *filter.unix_ms.end();
     let mut read = || {
         let mut blocks = log.index().update(deadline)?;

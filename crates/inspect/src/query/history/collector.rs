@@ -62,7 +62,8 @@ impl HistoryCollector {
         silent_nodes: &[Arc<str>],
         timeout: Duration,
     ) -> Collected {
-        let (since_us, until_us) = (Some(*unix_us.start()), Some(*unix_us.end()));
+        let since_us = Some(*unix_us.start());
+        let until_us = Some(*unix_us.end());
         let request = query::ReadHistory { key: key.clone(), count, until_us, since_us };
         let local = (self.node.membership.local_node().id.clone(), self.read_local(key, count, &unix_us));
         let RpcResponses { received, mut silent_peers } =
@@ -71,7 +72,8 @@ impl HistoryCollector {
         let remote = received
             .into_iter()
             .map(|(node, history)| (node.clone(), history.map(|history| NodeHistory::from_response(history, node))));
-        let (mut found, mut entries) = (Collected { silent_nodes: silent_peers, ..Collected::default() }, Vec::new());
+        let mut found = Collected { silent_nodes: silent_peers, ..Collected::default() };
+        let mut entries = Vec::new();
         for (node, history) in remote.chain([local]) {
             match history {
                 Some(mut history) => {
@@ -105,7 +107,8 @@ impl HistoryCollector {
         let node = &self.node.membership.local_node().id;
         let entry = |kind, at, hold| HistoryEntry::new(kind, clock.unix_us_at(at), hold, node);
         // Up to half of the records are ends of leases, which the timeline may leave out.
-        let (mut room, mut earlier_room) = (2 * count + EXTRA_EVENTS, EARLIER_EVENTS_MAX);
+        let mut room = 2 * count + EXTRA_EVENTS;
+        let mut earlier_room = EARLIER_EVENTS_MAX;
         let mut entries = history.read(key, |record| {
             let at_us = clock.unix_us_at(record.at);
             let is_needed = at_us <= *unix_us.end() && (at_us >= *unix_us.start() || record.kind.begins_or_ends_hold());
@@ -134,7 +137,9 @@ impl HistoryCollector {
             if let Event::WaitEnded(wait) = event
                 && let Some(HistoryEvent { kind, owner, .. }) = HistoryEvent::of_wait(wait, at)
             {
-                let (owner, elapsed_ms, client) = (owner.to_vec(), Some(wait.waited_us / 1000), wait.client.clone());
+                let owner = owner.to_vec();
+                let elapsed_ms = Some(wait.waited_us / 1000);
+                let client = wait.client.clone();
                 entries.push(HistoryEntry { owner, elapsed_ms, client, ..entry(kind, at, None) });
             }
         });

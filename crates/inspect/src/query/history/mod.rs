@@ -75,7 +75,8 @@ pub struct HistoryQuery {
 
 impl HistoryQuery {
     pub async fn run(&self, ctx: &RequestContext, args: HistoryArgs) -> CallResult {
-        let (filter, node) = (&Filter::new(ctx.db, args), &self.collector.node);
+        let filter = &Filter::new(ctx.db, args);
+        let node = &self.collector.node;
         let Found { events, mut gaps } =
             if filter.is_glob { self.search(ctx, filter).await? } else { self.read_named_key(ctx, filter).await? };
         if gaps.starts.is_empty() && gaps.missing.iter().all(|(_, gap)| *gap == Gap::NoHistory) {
@@ -106,7 +107,8 @@ impl HistoryQuery {
         // No key has this name, but the replies say how far back each node's history reaches.
         let probe = Filter { count: 1, ..filter.for_key(LockKey::new(ctx.db, b"lockgate:history")) };
         let mut found = Found { events: Vec::new(), ..self.read_key(&probe, Some(Vec::new()), &[]).await };
-        let (mut visited, mut next_until_ms) = (FastSet::default(), Some(*filter.unix_ms.end()));
+        let mut visited = FastSet::default();
+        let mut next_until_ms = Some(*filter.unix_ms.end());
         while let Some(until_ms) = next_until_ms.filter(|until_ms| found.has_room_at(*until_ms, filter.count)) {
             let mut page = key_search::find_keys(&self.searcher, &filter.until(until_ms), &mut found.gaps).await;
             page.names.retain(|(_, name)| visited.insert(name.clone()));

@@ -79,7 +79,9 @@ impl Searcher {
         response: impl Future<Output = Option<Q::Response>> + Send + 'static,
         origin: &RpcOrigin<'_>,
     ) {
-        let (rpc, peer, request_id) = (self.node.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
+        let rpc = self.node.rpc.clone();
+        let peer = origin.sender_id.to_owned();
+        let request_id = origin.request_id;
         self.node.tasks.spawn(Box::pin(async move {
             if let Some(response) = response.await {
                 rpc.respond::<Q>(&peer, request_id, &response);

@@ -322,7 +322,9 @@ fn a_prefix_gets_a_limited_number_of_wide_families() {
 
 #[test]
 fn a_forgotten_family_comes_back_only_by_a_later_detection() {
-    let (family, mut told, mut absent) = (stored("reset:*", 5), Families::new(1 << 20), Families::new(1 << 20));
+    let family = stored("reset:*", 5);
+    let mut told = Families::new(1 << 20);
+    let mut absent = Families::new(1 << 20);
     for node in [&mut told, &mut absent] {
         node.merge(vec![family.clone()], 9);
     }
@@ -343,7 +345,8 @@ fn a_forgotten_family_comes_back_only_by_a_later_detection() {
 
 #[test]
 fn an_attempt_is_kept_for_as_long_as_its_key_is_renewed() {
-    let (mut candidates, key) = (Candidates::new(1 << 20), LockKey::new(0, b"leader:1"));
+    let mut candidates = Candidates::new(1 << 20);
+    let key = LockKey::new(0, b"leader:1");
     let attempt = Attempt {
         token: TOKEN.into(),
         client: (),

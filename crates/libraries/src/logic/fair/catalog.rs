@@ -94,7 +94,8 @@ impl ScriptCatalog {
             }
             None => script.on_locks.count_call(),
         };
-        let (digest, role) = (script.digest, script.role);
+        let digest = script.digest;
+        let role = script.role;
         let takes_all_keys = self.taking_all_keys.contains(&digest);
         Some(ScriptFacts {
             digest,

@@ -357,7 +357,8 @@ impl<C> PollerQueue<C> {
 
     /// Forgets the pollers that have given up. Returns whether the queue is still needed.
     pub fn expire(&mut self, now: MonotonicTime) -> bool {
-        let (style, usual) = (self.style, self.usual_sleep);
+        let style = self.style;
+        let usual = self.usual_sleep;
         self.retain(|poller| !poller.has_given_up(style, usual, now));
         self.peers.retain(|peer| now < peer.heard_at.plus_ms(PEER_SILENCE_MS));
         !self.pollers.is_empty() || !self.peers.is_empty() || now < self.contended_at.plus_ms(IDLE_MS)

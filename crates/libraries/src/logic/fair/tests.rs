@@ -89,8 +89,8 @@ fn a_script_is_sampled_ever_more_rarely_until_it_detects_a_lock() {
 
 #[test]
 fn the_role_of_a_script_only_rises_and_applies_to_both_of_its_names() {
-    let (mut catalog, shape) =
-        (ScriptCatalog::new(1 << 20), LockScriptShape { token_arg: 1, lease: LeaseArg::Millis(0) });
+    let mut catalog = ScriptCatalog::new(1 << 20);
+    let shape = LockScriptShape { token_arg: 1, lease: LeaseArg::Millis(0) };
     catalog.classify(1, Some(7), || at(0), || Some([1; 20]));
     let roles = [ScriptRole::Adds, ScriptRole::Lock, ScriptRole::Lock, ScriptRole::Excludes];
     assert_eq!(roles.map(|role| catalog.learn([1; 20], role, shape)), [true, true, false, false]);
@@ -104,7 +104,8 @@ fn the_role_of_a_script_only_rises_and_applies_to_both_of_its_names() {
 
 #[test]
 fn a_full_catalog_keeps_its_lock_scripts() {
-    let (mut catalog, shape) = (ScriptCatalog::new(10_000), LockScriptShape { token_arg: 0, lease: LeaseArg::None });
+    let mut catalog = ScriptCatalog::new(10_000);
+    let shape = LockScriptShape { token_arg: 0, lease: LeaseArg::None };
     catalog.learn([0; 20], ScriptRole::Lock, shape);
     let known = (1..200u8)
         .filter(|name| catalog.classify((*name).into(), Some(7), || at(0), || Some([*name; 20])).is_some())
@@ -131,7 +132,8 @@ fn the_lease_is_the_argument_that_matches_the_expiry() {
 fn a_library_is_recognized_by_the_content_of_its_key() {
     const HOLDER: &str = "6f1c2d9e-3b4a-4c5d-8e6f-0a1b2c3d4e5f:17";
     let profile = |kind, members: &[&str], left_ms| {
-        let (size, members) = (members.len() as u32, members.iter().map(|member| member.as_bytes().to_vec()).collect());
+        let size = members.len() as u32;
+        let members = members.iter().map(|member| member.as_bytes().to_vec()).collect();
         LibraryProfile::of_key(&KeyProbe { kind, size, left_ms, members, ..KeyProbe::default() })
     };
     assert_eq!(profile(KeyKind::Hash, &[HOLDER], Some(1)), Some(LibraryProfile::Redisson));

@@ -393,7 +393,8 @@ impl Waits {
     }
 
     pub fn record_queued(&self, key: &LockKey, client: WaitingClient<'_>, now: MonotonicTime) {
-        let (hash, mut shard) = (self.hash(key, client), self.lock_for_insert(key));
+        let hash = self.hash(key, client);
+        let mut shard = self.lock_for_insert(key);
         if shard.waiting_since(hash, now).is_none() {
             shard.insert_first_attempt(hash, FirstAttempt::Queued, now);
         }
@@ -401,7 +402,8 @@ impl Waits {
 
     /// Records attempts from `first_at` to `last_at` that were not tracked as calls.
     pub fn adopt(&self, key: &LockKey, client: WaitingClient<'_>, first_at: MonotonicTime, last_at: MonotonicTime) {
-        let (hash, mut shard) = (self.hash(key, client), self.lock_for_insert(key));
+        let hash = self.hash(key, client);
+        let mut shard = self.lock_for_insert(key);
         if shard.waiting_since(hash, last_at).is_none() {
             shard.take_first_attempt(hash);
             let wait = OpenWait::new(std::slice::from_ref(key), client, first_at);
@@ -443,7 +445,8 @@ impl Waits {
         listener: &dyn Listener,
     ) {
         let Some(key) = call.keys.first() else { return };
-        let (hash, mut shard) = (self.hash(key, call.waiting_client()), self.lock_for_insert(key));
+        let hash = self.hash(key, call.waiting_client());
+        let mut shard = self.lock_for_insert(key);
         let is_blocking = call.may_wait()
             && outcome != LockCallOutcome::Refused
             && (outcome != LockCallOutcome::Failed || now.micros_since(call.arrived_at) >= FAILED_WAIT_MIN_US);
@@ -451,7 +454,8 @@ impl Waits {
         let is_refusal = matches!(outcome, LockCallOutcome::Refused | LockCallOutcome::TimedOut);
         let Some(wait) = shard.resume_wait(hash, call, listener).or_else(begin) else {
             if is_refusal {
-                let (at, client) = (call.arrived_at, call.waiting_client());
+                let at = call.arrived_at;
+                let client = call.waiting_client();
                 let attempt = FirstAttempt::Refused { at, seen_at: at, library_session: client.library_session() };
                 shard.insert_first_attempt(hash, attempt, now);
                 if let Some(owner) = client.portable_owner() {
@@ -495,7 +499,8 @@ impl Waits {
 
     /// Applies what another node has said about a wait.
     pub fn apply_report(&self, mut report: WaitReport, listener: &dyn Listener) {
-        let (hash, mut shard) = (self.hash_owner(&report.key, &report.owner), self.lock_for_insert(&report.key));
+        let hash = self.hash_owner(&report.key, &report.owner);
+        let mut shard = self.lock_for_insert(&report.key);
         if let Some(known) = shard.take_peer_wait(hash).filter(|known| report.last_at < known.last_at) {
             return shard.insert_peer_wait(hash, known);
         }

@@ -28,13 +28,16 @@ impl Listener for Recorder {
 
 /// The events of `calls` on two nodes, whose reports arrive every `delay_ms`. `owner` gets the start of a call.
 fn run(owner: impl Fn(u64) -> String, is_library: bool, calls: &[Call], delay_ms: u64) -> String {
-    let (nodes, recorder, keys) = ([Waits::default(), Waits::default()], Recorder::default(), [LockKey::new(0, b"k")]);
+    let nodes = [Waits::default(), Waits::default()];
+    let recorder = Recorder::default();
+    let keys = [LockKey::new(0, b"k")];
     let at = |ms| MonotonicTime::default().plus_ms(ms);
     let node_of = |connection| usize::from(connection >= REMOTE);
     let last_ms = calls.last().unwrap().2;
     for ms in 0..last_ms + 4 * SILENCE_MAX_MS {
         for &(connection, start_ms, end_ms, outcome) in calls.iter().filter(|call| ms == call.1 || ms == call.2) {
-            let (waits, owner) = (&nodes[node_of(connection)], owner(start_ms));
+            let waits = &nodes[node_of(connection)];
+            let owner = owner(start_ms);
             let call = TrackedCall {
                 keys: &keys,
                 owner: owner.as_bytes(),

@@ -129,7 +129,8 @@ fn build_cycle<'a>(
     let (mut at, mut edge) = last;
     let mut edges = Vec::new();
     loop {
-        let (holder, is_shared) = (edge.hold.holder.clone(), matches!(at.holder, Some(HeldBy::Readers { .. })));
+        let holder = edge.hold.holder.clone();
+        let is_shared = matches!(at.holder, Some(HeldBy::Readers { .. }));
         edges.push(DeadlockEdge { wait: at.wait.clone(), holder, is_shared, dependency: edge.dependency });
         if at.wait.id == start.wait.id {
             break;

@@ -81,8 +81,8 @@ impl Node {
 /// Runs a cross-node cycle search from `start` over these nodes.
 fn search_cycle(nodes: &[&Node], start: &WaitReport) -> Option<DeadlockCycle> {
     let mut merged = MergedWaitGraph::default();
-    let (mut queried, mut pending): (HashSet<Hold>, HashSet<Hold>) =
-        (HashSet::new(), start.awaited_hold().into_iter().collect());
+    let mut queried: HashSet<Hold> = HashSet::new();
+    let mut pending: HashSet<Hold> = start.awaited_hold().into_iter().collect();
     while !pending.is_empty() {
         let holds: Vec<Hold> = pending.into_iter().collect();
         for node in nodes {
@@ -150,7 +150,8 @@ fn mutual_waits_form_a_cycle_and_a_chain_does_not() {
 #[test]
 fn a_change_of_holder_breaks_one_cycle_and_can_close_another() {
     let mut n = node("n", 0);
-    let (a, b) = (n.wait_for_owner("a", "k1", "b"), n.wait_for_owner("b", "k2", "a"));
+    let a = n.wait_for_owner("a", "k1", "b");
+    let b = n.wait_for_owner("b", "k2", "a");
     assert!(n.graph.set_holder(&key("k2"), Some(held_by_owner("z")), None));
     assert!(!n.graph.set_holder(&key("k2"), Some(held_by_owner("z")), None), "the holder is unchanged");
     assert_eq!((n.graph.find_cycle(a), n.graph.find_cycle(b)), (None, None));
@@ -177,7 +178,8 @@ fn an_owner_is_one_actor_and_does_not_wait_for_itself() {
 fn there_is_no_edge_to_a_waiter_ahead_in_the_queue() {
     let mut n = node("n", 0);
     // c is ahead of a in the queue of k, and also waits for a lock that a holds. h can still release k.
-    let (c, a) = (n.wait_for_owner("c", "k", "h"), n.wait_for_owner("a", "k", "h"));
+    let c = n.wait_for_owner("c", "k", "h");
+    let a = n.wait_for_owner("a", "k", "h");
     let c2 = n.wait_for_owner("c", "k2", "a");
     assert_eq!([c, a, c2].map(|call| n.graph.find_cycle(call)), [None, None, None]);
     n.graph.remove_wait(c);
@@ -270,7 +272,9 @@ fn an_owner_whose_connection_is_blocked_by_a_set_nx_waits_for_it() {
 
 #[test]
 fn a_cycle_across_three_nodes_is_found() {
-    let (mut x, mut y, mut z) = (node("x", 0), node("y", 100), node("z", 200));
+    let mut x = node("x", 0);
+    let mut y = node("y", 100);
+    let mut z = node("z", 200);
     let a = x.wait_for_owner("a", "k1", "b");
     let b = y.wait_for_owner("b", "k2", "c");
     let c = z.wait_for_owner("c", "k3", "a");
@@ -293,7 +297,8 @@ fn a_cycle_across_three_nodes_is_found() {
 
 #[test]
 fn a_value_written_by_two_connections_creates_no_edge() {
-    let (mut x, mut y) = (node("x", 0), node("y", 100));
+    let mut x = node("x", 0);
+    let mut y = node("y", 100);
     x.taking_connections = HashMap::from([(key("k1"), 1)]);
     let a = x.wait_on_connection(9, "a", false, "k1", HeldBy::from_set_nx_value(b"v"));
     x.wait_on_connection(1, "w", true, "k3", held_by_owner("a"));
@@ -340,7 +345,8 @@ fn cycle_search_on_random_graphs_matches_a_naive_search() {
         }
         for (waiter, call) in calls.iter().enumerate() {
             let Some(call) = call else { continue };
-            let (mut at, mut steps) = (waiter, 0);
+            let mut at = waiter;
+            let mut steps = 0;
             while let Some((_, next)) = edges.iter().find(|(from, _)| *from == at)
                 && steps < 12
             {

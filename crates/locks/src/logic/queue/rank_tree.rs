@@ -68,7 +68,8 @@ impl RankTree {
 
     /// The waiter at the zero-based index `before` in rank order.
     pub fn nth(&self, before: usize) -> Option<(WaiterRank, CallId)> {
-        let (mut at, mut before) = (self.node(self.root)?, before);
+        let mut at = self.node(self.root)?;
+        let mut before = before;
         loop {
             let left = self.subtree_size(at.left) as usize;
             at = match before.cmp(&left) {
@@ -83,7 +84,8 @@ impl RankTree {
     }
 
     pub fn count_before(&self, rank: WaiterRank) -> usize {
-        let (mut at, mut before) = (self.root, 0);
+        let mut at = self.root;
+        let mut before = 0;
         while let Some(node) = self.node(at) {
             if node.rank < rank {
                 before += 1 + self.subtree_size(node.left) as usize;
@@ -184,7 +186,8 @@ mod tests {
 
     #[test]
     fn keeps_order_and_counts_like_a_sorted_list() {
-        let (mut tree, mut list) = (RankTree::default(), Vec::<u64>::new());
+        let mut tree = RankTree::default();
+        let mut list = Vec::<u64>::new();
         let mut rng = 7u64;
         for _ in 0..4000 {
             rng = rng.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);

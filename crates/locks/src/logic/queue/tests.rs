@@ -167,7 +167,8 @@ impl Scenario {
 
     /// The call that is registered upstream after this call's attempt was refused.
     fn registered_after_refusal(&self, name: &str, arrival_us: u64) -> RegisteredWaiter {
-        let (call, promote) = (self.id(name), self.queue.settings.promote_after_us);
+        let call = self.id(name);
+        let promote = self.queue.settings.promote_after_us;
         let rank = WaiterRank::new(self.attempts[&call].0, QueuePosition { arrival_us, first_call_id: call }, promote);
         match self.queue.best_waiter() {
             Some(best) if self.queue.calls[best].rank(promote).unwrap() < rank => Some(best),
@@ -210,7 +211,8 @@ impl Scenario {
 
     /// Completes the hand-over in flight with a grant to the first offered waiter.
     fn complete_hand_over(&mut self) -> Vec<String> {
-        let (call, registered) = (self.hand_over.candidate_calls[0], self.hand_over.candidate_calls.get(1).copied());
+        let call = self.hand_over.candidate_calls[0];
+        let registered = self.hand_over.candidate_calls.get(1).copied();
         let recipient = GrantRecipient::LocalWaiter { call, grant: self.next_grant() };
         self.complete_job(HandOverOutcome::HandedOver { recipient, registered })
     }
@@ -1091,7 +1093,8 @@ fn reordered_replies_trigger_one_registration_check() {
     scenario.start_acquire("ann", PriorityLevel::Normal, true);
     scenario.start_acquire("bob", PriorityLevel::Normal, true);
     let observed_lock = held_by_other();
-    let (ann, bob) = (scenario.id("ann"), scenario.id("bob"));
+    let ann = scenario.id("ann");
+    let bob = scenario.id("bob");
     let refused = |registered| AttemptOutcome::Refused {
         observed_lock: observed_lock.clone(),
         registered: Some(Some(registered)),
@@ -1158,7 +1161,8 @@ fn a_waiting_call_repeats_a_hold_its_owner_acquired_elsewhere() {
             assert_eq!(scenario.step(Event::Timeout(ann)), [""; 0], "the attempt decides");
             assert_eq!(scenario.refuse_attempt("ann")[0], "ann gets nil");
         } else {
-            let (grant, before) = (scenario.next_grant(), held_by_other().value);
+            let grant = scenario.next_grant();
+            let before = held_by_other().value;
             let outcome =
                 AttemptOutcome::Reacquired { grant, previous_value: before, was_claim: false, local_call: None };
             assert_eq!(scenario.complete_attempt("ann", outcome)[0], "ann has 101 still");

@@ -101,7 +101,8 @@ fn a_newcomer_announces_itself_and_is_answered() {
 /// A node that restarts with its clock set back is nobody's peer until its earlier run has timed out.
 #[test]
 fn fences_are_adopted_from_a_node_that_is_no_peer_yet() {
-    let (a, b) = (node("a", 1), node("b", 1));
+    let a = node("a", 1);
+    let b = node("b", 1);
     let status = NodeStatus { fence_offset_us: 7, max_fence: 9, ..LOAD };
     a.on_message(&b.presence_message("alive", status, &[], at(0)), at(0));
     a.on_message(&presence_of(&b, "alive"), at(1));
@@ -111,7 +112,8 @@ fn fences_are_adopted_from_a_node_that_is_no_peer_yet() {
 
 #[test]
 fn a_run_is_gone_only_if_one_with_a_higher_id_has_answered_since_the_failover() {
-    let (a, b) = (node("a", 1), node("b", 5));
+    let a = node("a", 1);
+    let b = node("b", 5);
     deliver(&a, &b, &presence_of(&b, "alive"), at(0));
     let is_gone = |name| a.roster().is_gone(name, u64::MAX, at(1));
     assert_eq!(["b:4", "b:5", "b:6"].map(is_gone), [true, false, false]);
@@ -126,7 +128,9 @@ fn a_run_is_gone_only_if_one_with_a_higher_id_has_answered_since_the_failover() 
 
 #[test]
 fn a_recovery_waits_for_a_node_that_has_restarted_with_its_clock_set_back() {
-    let (local, earlier, restarted) = (node("a", 1), node("b", 9), node("b", 5));
+    let local = node("a", 1);
+    let earlier = node("b", 9);
+    let restarted = node("b", 5);
     for sender in [&earlier, &restarted] {
         deliver(&local, sender, &presence_of(sender, "alive"), at(0));
     }
@@ -135,7 +139,9 @@ fn a_recovery_waits_for_a_node_that_has_restarted_with_its_clock_set_back() {
 
 #[test]
 fn a_recovery_does_not_wait_for_an_idle_peer_that_has_restarted_with_its_clock_set_back() {
-    let (local, earlier, restarted) = (node("a", 1), node("b", 9), node("b", 5));
+    let local = node("a", 1);
+    let earlier = node("b", 9);
+    let restarted = node("b", 5);
     for sender in [&earlier, &restarted] {
         deliver(&local, sender, &presence_of(sender, "alive"), at(0));
     }

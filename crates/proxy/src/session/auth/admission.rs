@@ -127,13 +127,16 @@ pub async fn sync_upstream_identity(conn: &mut Connection) -> SerialResult {
         return Ok(());
     }
     let permissions = account.permissions.clone();
-    let (users, user) = (permissions.users(), permissions.user());
+    let users = permissions.users();
+    let user = permissions.user();
     let upstream = |conn: &Connection| conn.worker().admin_caller(conn.key().db);
-    let (mut identity, mut scripts) = (Identity::Service, ScriptPolicy::Allowed);
+    let mut identity = Identity::Service;
+    let mut scripts = ScriptPolicy::Allowed;
     if needs_upstream_user(user, users.catalog()) {
         let service = service_credentials(conn.worker().links().endpoint());
         let mirrored = accounts.mirror_user_credentials(users, user, service.as_ref());
-        let (router, command) = (conn.worker().router.clone(), mirrored.create_user_command.clone());
+        let router = conn.worker().router.clone();
+        let command = mirrored.create_user_command.clone();
         let created = match router.is_quorum() {
             true => conn.while_connected(router.call(LinkKey::for_service_user(conn.key().db), command)).await?,
             false => conn.while_connected(upstream(conn).call(command)).await?,
@@ -165,7 +168,8 @@ pub async fn sync_upstream_identity(conn: &mut Connection) -> SerialResult {
 }
 
 fn report_mirror_user_failure(conn: &Connection, user: &User, reply: &[u8]) -> ScriptPolicy {
-    let (shared, why) = (&conn.worker().shared, reply.trim_ascii_end().escape_ascii());
+    let shared = &conn.worker().shared;
+    let why = reply.trim_ascii_end().escape_ascii();
     tracing::debug!(user = %user.name().escape_ascii(), %why, "could not create an upstream user");
     shared.lock_service.capabilities().mark_missing(Capability::UserCreation, reply);
     let reason = "this user's scripts are refused because Lockgate may not create an upstream user to enforce its \

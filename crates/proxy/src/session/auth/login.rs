@@ -28,7 +28,8 @@ pub async fn handle_account_command(
     command: &[u8],
     name: &[u8],
 ) -> SerialResult<AccountOutcome> {
-    let (name, argv) = (name.to_ascii_lowercase(), split_args(command));
+    let name = name.to_ascii_lowercase();
+    let argv = split_args(command);
     let hello = match name.as_slice() {
         b"auth" | b"acl" => None,
         b"hello" => Some(HelloCommand::parse(&argv)),

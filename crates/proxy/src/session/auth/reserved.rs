@@ -25,7 +25,8 @@ pub fn may_stream_reserved_key(table: &CommandTable, name: &[u8], bytes: &[u8]) 
 
 /// Returns the refusal of `command`, if it gets one. Only a command with an argument that begins with `lockgate:` can.
 pub async fn authorize_reserved(conn: &mut Connection, command: &[u8]) -> SerialResult<Option<Refusal>> {
-    let (upstream, argv) = (conn.worker().links().upstream_info(), split_args(command));
+    let upstream = conn.worker().links().upstream_info();
+    let argv = split_args(command);
     let Some(used) = ReservedUse::of_command(&upstream.acl_catalog, &argv) else { return Ok(None) };
     // A pending reply may change the user.
     conn.drain_replies().await?;

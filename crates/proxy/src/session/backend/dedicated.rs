@@ -259,7 +259,8 @@ impl DedicatedBackend {
 
     /// Forwards the next bytes from the upstream to the client. Returns `false` if none can be processed now.
     pub fn read_replies(&mut self, cx: &mut Context<'_>, client: &Client) -> Result<bool, Disconnected> {
-        let (output, budget) = (&client.output, &client.worker.task_budget.replies);
+        let output = &client.output;
+        let budget = &client.worker.task_budget.replies;
         // A push must not come before the reply to the diverted write that has caused it, and no reply must split a push.
         if output.pending_replies() > 0 {
             output.wake_at_pending_count(0);
@@ -446,7 +447,8 @@ impl DedicatedBackend {
         is_paused: bool,
     ) -> ForwardOutcome {
         use ConnectionEffect::{Monitor, Replication, Wait};
-        let (name, argv) = (&command[frame.name_range.clone()], split_args(command));
+        let name = &command[frame.name_range.clone()];
+        let argv = split_args(command);
         let plan = plan_dedicated_command(table, name, &argv);
         let effect = match plan {
             DedicatedPlan::Disconnect => return ForwardOutcome::Disconnect,

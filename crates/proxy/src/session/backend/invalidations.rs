@@ -100,7 +100,8 @@ mod tests {
         };
         let mut filter = InvalidationFilter::default();
         ["written", "refused", "unchanged"].iter().for_each(|key| filter.hide_next(key.as_bytes()));
-        let (mut first, mut second) = (push(&[b"written", b"other", b"refused"]), push(&[b"written"]));
+        let mut first = push(&[b"written", b"other", b"refused"]);
+        let mut second = push(&[b"written"]);
         filter.apply(&mut first);
         filter.apply(&mut second);
         assert_eq!([first, second], [push(&[b"other"]), push(&[b"written"])]);

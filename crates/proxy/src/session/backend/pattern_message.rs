@@ -56,7 +56,8 @@ mod tests {
             ("*", "chat", false, "c"),
             ("lockgate:*", "lockgate:events", false, "lockgate:"),
         ] {
-            let (pattern_len, channel_len) = (pattern.len(), channel.len());
+            let pattern_len = pattern.len();
+            let channel_len = channel.len();
             let frame = format!(
                 ">4\r\n$8\r\npmessage\r\n${pattern_len}\r\n{pattern}\r\n${channel_len}\r\n{channel}\r\n$1\r\nx\r\n"
             );

@@ -90,7 +90,8 @@ impl ReplyReader {
         stream: &ReplyStream,
     ) -> Result<(), Disconnected> {
         // `bytes[from..at]` is forwarded to the client in one piece.
-        let (mut from, mut at) = (0, 0);
+        let mut from = 0;
+        let mut at = 0;
         let may_be_demoted = link.may_show_demotion(bytes);
         while at < bytes.len() && state.due_local_command.is_none() {
             if state.modes.is_raw_stream {

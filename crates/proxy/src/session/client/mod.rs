@@ -70,7 +70,8 @@ impl Client {
         worker.dead_client_monitor.add_connection(&writer);
         let outbox =
             ClientOutputBuffer::new(worker.shared.startup_config.limits.output_buffer.0, &worker.shared.output_budget);
-        let (id, registry) = (registration.client_info.id, worker.shared.registry.clone());
+        let id = registration.client_info.id;
+        let registry = worker.shared.registry.clone();
         let output = Rc::new(ClientOutput::new(writer, outbox, worker.closes_clients_on_outage(), id, registry));
         Client {
             written_slots: worker.shared.topology.cluster().map(|_| Rc::default()),

@@ -15,7 +15,8 @@ pub fn execute_acl_command(
     reported_keys: Option<&ReportedKeys>,
 ) -> LocalReply {
     let Some(account) = auth.account() else { return Vec::new().into() };
-    let (permissions, &LinkKey { db, resp, .. }) = (&account.permissions, auth.key());
+    let permissions = &account.permissions;
+    let &LinkKey { db, resp, .. } = auth.key();
     let caller =
         AclCaller { user: permissions.user(), db, database_count: permissions.database_count(), resp, reported_keys };
     let AclOutcome { reply, deleted_users } = account.user_store.run_acl_command(argv, caller, info.id);
@@ -34,7 +35,8 @@ fn audit_acl_change(info: &ClientInfo, auth: &SessionAuth, argv: &[&[u8]]) {
         _ => return,
     };
     let users: Vec<Vec<u8>> = users.unwrap_or_default().iter().map(|name| name.to_vec()).collect();
-    let (user_names, by) = (users.join(&b' ').escape_ascii().to_string(), auth.user().escape_ascii());
+    let user_names = users.join(&b' ').escape_ascii().to_string();
+    let by = auth.user().escape_ascii();
     let command = String::from_utf8_lossy(&command).into_owned();
     tracing::info!(user = user_names, %by, client = info.id, addr = info.origin.peer, "ACL {command}");
     auth.audit(&AuditEvent::UsersChanged { command, users }, auth.user());

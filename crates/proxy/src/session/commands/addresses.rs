@@ -33,7 +33,8 @@ pub fn reveals_server_addresses(name: &[u8]) -> bool {
 /// Answers a command that [reveals addresses](reveals_server_addresses). Returns `false` if it is forwarded instead, for example on a subscribed
 /// connection.
 pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command: &[u8]) -> SerialResult<bool> {
-    let (is_cluster, is_sentinel) = (name.eq_ignore_ascii_case(b"cluster"), name.eq_ignore_ascii_case(b"sentinel"));
+    let is_cluster = name.eq_ignore_ascii_case(b"cluster");
+    let is_sentinel = name.eq_ignore_ascii_case(b"sentinel");
     let is_relay = conn.dedicated().is_some_and(|dedicated| dedicated.is_relay);
     let subcommand = args(command).nth(1).unwrap_or_default();
     // In relay mode, a cluster's router would list the nodes without knowing how the client reaches them.

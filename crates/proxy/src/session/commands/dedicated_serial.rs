@@ -18,8 +18,8 @@ pub async fn forward_serially_on_dedicated(
     command: &[u8],
     frame: &AuthorizedFrame,
 ) -> SerialResult<bool> {
-    let (upstream, is_paused) =
-        (conn.worker().links().upstream_info(), conn.worker().shared.client_pause.are_writes_paused());
+    let upstream = conn.worker().links().upstream_info();
+    let is_paused = conn.worker().shared.client_pause.are_writes_paused();
     for _ in 0..2 {
         let needs_marker =
             |dedicated: &DedicatedBackend| dedicated.needs_aof_marker(&upstream.table, command, frame, is_paused);

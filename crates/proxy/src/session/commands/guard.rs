@@ -72,7 +72,8 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs, lock_li
     if conn.auth.uses_mirror_user() && !is_mirrored {
         key.identity = Identity::Service;
     }
-    let (mut failure, mut hold_guard_keys) = ("", None);
+    let mut failure = "";
+    let mut hold_guard_keys = None;
     for attempts in 0..GROUP_GUARD_ATTEMPTS_MAX {
         if attempts >= GUARD_ATTEMPTS_MAX && hold_guard_keys.is_none() {
             break;
@@ -236,7 +237,8 @@ impl LockGuardAttempt<'_> {
         if self.reply_buffer.is_empty() {
             self.read_bytes(conn).await?;
         }
-        let (replies_enabled, stream) = (conn.apply_reply_mode(), conn.client.output.open_stream());
+        let replies_enabled = conn.apply_reply_mode();
+        let stream = conn.client.output.open_stream();
         stream.add_command();
         let forward = async {
             loop {

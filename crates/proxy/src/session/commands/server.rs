@@ -14,7 +14,8 @@ use lockgate_resp::protocol::frame;
 /// Runs an `INFO` that requests the `lockgate` section, which Lockgate appends to the upstream's reply. If the upstream denies `INFO`, the
 /// client does not get the section either.
 pub async fn run_info(conn: &mut Connection, command: &[u8]) -> SerialResult {
-    let (worker, auth) = (conn.worker(), &conn.auth);
+    let worker = conn.worker();
+    let auth = &conn.auth;
     // During an outage, every client that may run `LOCK.HEALTH` can still get `INFO lockgate`.
     let reply = if let Some((_, could_run_info)) =
         worker.router.available_master().info_access_if_down(&auth.key().identity)

@@ -39,7 +39,8 @@ pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, co
     let name = args.first().copied().unwrap_or_default();
     let resolved = client.worker.links().upstream_info().table.find(name).map(|entry| command_handling(entry, &args));
     let Some((Handling::Local(local), _)) = resolved else { return false };
-    let (is_multi, is_pubsub_only) = (dedicated.state.is_multi, dedicated.modes().is_pubsub_only());
+    let is_multi = dedicated.state.is_multi;
+    let is_pubsub_only = dedicated.modes().is_pubsub_only();
     // The upstream's own `RESET` leads to database 0.
     let needs_new_link =
         local == LocalCommand::Reset && args.len() == 1 && client.worker.shared.startup_config.initial_db() != 0;

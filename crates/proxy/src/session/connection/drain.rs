@@ -78,7 +78,8 @@ impl Connection {
         else {
             return Ok(());
         };
-        let (args, mut is_deleted) = (as_byte_slices(&argv), false);
+        let args = as_byte_slices(&argv);
+        let mut is_deleted = false;
         let LocalReply { reply, closes_connection } = match ClientSubcommand::parse(&args) {
             Some(call) => self.execute_client_command(call, upstream_reply).await?,
             None if self.auth.account().is_some() => execute_acl_command(self.info(), &self.auth, &args, None),
@@ -160,7 +161,8 @@ impl Connection {
         let Some(changes) = self.dedicated().filter(can_query).map(|dedicated| &dedicated.state.session_changes) else {
             return Ok(());
         };
-        let (must_check_user, must_check_name) = (changes.has_unverified_user(), changes.has_unverified_name());
+        let must_check_user = changes.has_unverified_user();
+        let must_check_name = changes.has_unverified_name();
         if must_check_user {
             let reply = self.query_link_field(&[b"ACL", b"WHOAMI"], b"-NOPERM", b"user").await?;
             if let Some(dedicated) = self.backend.dedicated_mut() {

@@ -151,7 +151,8 @@ impl DedicatedForwarder<'_> {
     /// Whether `command` may be sent behind the writes of `pipeline`, before they have been read.
     fn may_follow(&self, pipeline: &ObservedPipeline, command: &[u8], frame: &RequestFrame) -> bool {
         let ForwardContext { auth, table, authorizer, lock_filter, .. } = self.context;
-        let (name, db) = (&command[frame.name_range.clone()], auth.key().db);
+        let name = &command[frame.name_range.clone()];
+        let db = auth.key().db;
         // Planning a write counts its script's calls, so the usual reason not to take it is found beforehand.
         let first_key = table.find(name).and_then(|entry| WriteCommand::first_key(entry, command));
         is_canonical_frame(frame)
@@ -209,8 +210,8 @@ impl DedicatedForwarder<'_> {
         {
             return;
         }
-        let (plan, db) =
-            (plan_dedicated_command(table, name, &split_args(bytes)), self.backend.effective_db(auth.key().db));
+        let plan = plan_dedicated_command(table, name, &split_args(bytes));
+        let db = self.backend.effective_db(auth.key().db);
         if !plan.must_be_buffered()
             && let Some(permit) = self.big_request_acl.authorize(authorizer, bytes, count, db)
         {
@@ -305,7 +306,8 @@ impl DedicatedForwarder<'_> {
     /// Whether `command` must run alone, after all earlier replies, because Lockgate may have to answer it.
     fn must_run_serially(&self, command: &[u8], frame: &AuthorizedFrame) -> bool {
         let ForwardContext { table, lock_filter, authorizer, .. } = self.context;
-        let (name, state) = (&command[frame.name_range.clone()], &self.backend.state);
+        let name = &command[frame.name_range.clone()];
+        let state = &self.backend.state;
         let needs_recheck = || name.eq_ignore_ascii_case(b"exec") && self.backend.has_stale_transaction();
         if frame.has_reserved_arg
             || !self.context.client.check_server_state(self.context.auth, name, command).is_met()

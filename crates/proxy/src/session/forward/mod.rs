@@ -103,10 +103,12 @@ impl Forwarder {
         }
         let Connection { client, auth, input, backend } = conn;
         let Forwarder { reply_window, big_request_acl, lock_key_scanner } = self;
-        let (worker, scanner) = (&client.worker, &mut input.scanner);
-        let (lock_filter, authorizer) = (&LockCommandFilter::new(worker, auth), &auth.authorizer());
-        let (table, are_writes_paused) =
-            (&lock_filter.upstream().table, worker.shared.client_pause.are_writes_paused());
+        let worker = &client.worker;
+        let scanner = &mut input.scanner;
+        let lock_filter = &LockCommandFilter::new(worker, auth);
+        let authorizer = &auth.authorizer();
+        let table = &lock_filter.upstream().table;
+        let are_writes_paused = worker.shared.client_pause.are_writes_paused();
         let context = ForwardContext { client, auth, table, lock_filter, authorizer, are_writes_paused };
         match backend {
             Backend::Shared(links) => {

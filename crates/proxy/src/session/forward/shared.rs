@@ -114,7 +114,9 @@ impl SharedForwarder<'_> {
 
     fn forward(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
         let ForwardContext { client, auth, table, lock_filter, are_writes_paused, .. } = self.context;
-        let (bytes, limits, mut room) = (run.bytes, auth.request_limits(), self.window_room());
+        let bytes = run.bytes;
+        let limits = auth.request_limits();
+        let mut room = self.window_room();
         // Lockgate answers the `PING` of a client that has subscribed without a password.
         let runs_all_serially =
             are_writes_paused || client.is_redirected() || client.open_subscriber.borrow().is_some();
@@ -213,7 +215,8 @@ impl SharedForwarder<'_> {
 
     /// Sends the collected commands. If that is not possible yet, resets the scanner so that they are parsed again.
     fn send_span(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
-        let (commands, count) = (&run.bytes[run.start..run.end], run.count);
+        let commands = &run.bytes[run.start..run.end];
+        let count = run.count;
         self.send_span_with(cx, run, CommandKind::Data, |_, ticket| ticket.forward(commands, count))
     }
 
@@ -267,7 +270,8 @@ impl SharedForwarder<'_> {
 
     /// Authorizes a big command that has not fully arrived, and then streams, buffers or discards it.
     fn on_incomplete_big_request(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
-        let (rest, db) = (&run.bytes[run.end..], self.context.auth.key().db);
+        let rest = &run.bytes[run.end..];
+        let db = self.context.auth.key().db;
         if self.big_request_acl.authorize(self.context.authorizer, rest, self.scanner.pending_arg_count(), db).is_some()
         {
             return Err(Interruption::BigRequest.into());
@@ -302,8 +306,8 @@ impl SharedForwarder<'_> {
         entry: Option<&CommandEntry>,
     ) -> ForwardResult<Option<u64>> {
         let ForwardContext { client, auth, lock_filter: filter, .. } = self.context;
-        let (sender, command) =
-            (Sender { client, auth, filter, dedicated: None }, &run.bytes[run.end..run.end + frame.len]);
+        let sender = Sender { client, auth, filter, dedicated: None };
+        let command = &run.bytes[run.end..run.end + frame.len];
         match self.locks.plan_write(&sender, entry, command, frame.arg_count) {
             WritePlan::Forward => {
                 run.add_command(&frame);
@@ -321,7 +325,8 @@ impl SharedForwarder<'_> {
         multi: AuthorizedFrame,
     ) -> ForwardResult<u64> {
         self.send_span(cx, run)?;
-        let (context, is_valid) = (self.context, multi.arg_count == 1);
+        let context = self.context;
+        let is_valid = multi.arg_count == 1;
         let whole = WholeTransaction::find(&context, &run.bytes[run.end..], multi.len).filter(|_| is_valid);
         let serially = || Interruption::SerialCommand(multi.into_frame(), None).into();
         let Some(whole) = whole else { return Err(serially()) };
@@ -431,7 +436,8 @@ impl SharedForwarder<'_> {
 
     /// Waits until enough replies have arrived to send more. Only yields if Lockgate has already answered the commands with errors.
     fn wait_for_reply_window(&mut self, cx: &mut Context<'_>) -> ForwardResult {
-        let (output, pending) = (&self.context.client.output, self.reply_window.mark_full());
+        let output = &self.context.client.output;
+        let pending = self.reply_window.mark_full();
         if output.pending_replies() <= pending {
             yield_to_other_tasks(cx);
         } else {

@@ -25,7 +25,10 @@ impl<'a> WholeTransaction<'a> {
     pub fn find(context: &ForwardContext<'a>, input: &'a [u8], multi_len: usize) -> Option<Self> {
         let ForwardContext { client, auth, table, lock_filter, authorizer, .. } = *context;
         let limits = Some(auth.request_limits()).filter(|limits| !limits.is_unauthenticated)?;
-        let (mut end, mut queued, mut slot, mut has_script) = (multi_len, SmallVec::new(), None, false);
+        let mut end = multi_len;
+        let mut queued = SmallVec::new();
+        let mut slot = None;
+        let mut has_script = false;
         let is_cluster = client.worker.links().cluster().is_some();
         loop {
             let frame = RequestScanner::new().scan_command(&input[end..], &limits).ok()??;

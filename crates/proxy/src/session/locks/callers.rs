@@ -43,7 +43,8 @@ impl LockCallers {
     }
 
     fn new(client: &Client, auth: &SessionAuth) -> LockCallers {
-        let (router, &LinkKey { db, resp, .. }) = (&client.worker.router, auth.key());
+        let router = &client.worker.router;
+        let &LinkKey { db, resp, .. } = auth.key();
         // Lockgate has already authorized its own user, so the script runs as Lockgate instead of as the user's upstream copy.
         let identity = if auth.uses_mirror_user() { Identity::Service } else { auth.key().identity.clone() };
         let info = client.info();
@@ -72,9 +73,11 @@ impl LockCallers {
     }
 
     pub fn request_context(&self, keepalives: KeepaliveLocks, authorizer: Authorizer) -> RequestContext {
-        let (client, session_id, user) =
-            (self.event_client.clone(), self.event_client.session_id, self.event_client.user.clone());
-        let (client_link, service_link) = (self.as_client.clone(), self.as_service.clone());
+        let client = self.event_client.clone();
+        let session_id = self.event_client.session_id;
+        let user = self.event_client.user.clone();
+        let client_link = self.as_client.clone();
+        let service_link = self.as_service.clone();
         RequestContext {
             db: self.db,
             session_id,
@@ -109,8 +112,9 @@ pub fn run_as_service(
     client: EventClient,
     command: LockCommand,
 ) -> LocalBoxFuture<'static, LockReply> {
-    let (service_link, keepalives, authorizer) =
-        (router.service_caller(db), KeepaliveLocks::default(), Authorizer::Upstream);
+    let service_link = router.service_caller(db);
+    let keepalives = KeepaliveLocks::default();
+    let authorizer = Authorizer::Upstream;
     let context = RequestContext {
         db,
         session_id: client.session_id,

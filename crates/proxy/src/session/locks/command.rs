@@ -51,8 +51,8 @@ impl LockClient {
 
     /// Runs `LOCK.GUARD`, whose command may itself write to a lock.
     async fn run_guard(&mut self, conn: &mut Connection, guard: LockGuardArgs) -> SerialResult {
-        let (lock_link, filter) =
-            (self.request_context(conn).client_link, LockCommandFilter::new(conn.worker(), &conn.auth));
+        let lock_link = self.request_context(conn).client_link;
+        let filter = LockCommandFilter::new(conn.worker(), &conn.auth);
         let sender = Sender { client: &conn.client, auth: &conn.auth, filter: &filter, dedicated: conn.dedicated() };
         if let Some(mut observation) = self.plan_guarded_write(&sender, &as_byte_slices(&guard.guarded_command))
             && self.wait_for_recovery(conn, &mut observation).await?
@@ -106,7 +106,8 @@ async fn lock_config_reply(conn: &Connection, request: LockConfigArgs) -> LockRe
     if let Err(message) = config.set(&pairs) {
         return LockReply::Error(format!("ERR {message}"));
     }
-    let (info, user) = (conn.info(), conn.auth.user().escape_ascii());
+    let info = conn.info();
+    let user = conn.auth.user().escape_ascii();
     let command = if is_for_all { "LOCK.CONFIG SETALL" } else { "LOCK.CONFIG SET" };
     for (name, value) in &pairs {
         tracing::info!(name, value, %user, client = info.id, addr = info.origin.peer, "{command}");

@@ -162,8 +162,8 @@ impl LockCommandFilter {
             (LockScriptCall { set_nx_args, holder_token: None }, self.matching_rule(set_nx_args.key)?)
         };
         let is_lock_attempt = || {
-            let (has_expiry, is_script) =
-                (set_nx_args.lease != SetNxExpiry::Never, set_kind == ArgDependent::LockScript);
+            let has_expiry = set_nx_args.lease != SetNxExpiry::Never;
+            let is_script = set_kind == ArgDependent::LockScript;
             self.observer().key_scope(rules, self.db, set_nx_args.key).is_lock_attempt(
                 set_nx_args.value,
                 has_expiry,

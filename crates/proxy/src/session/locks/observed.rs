@@ -140,7 +140,8 @@ impl LockClient {
     }
 
     fn plan_read_of(&mut self, sender: &Sender<'_>, rules: &LockKeyRules, name: &[u8]) -> WritePlan {
-        let (observer, db) = (sender.client.worker.lock_service().write_observer(), sender.db());
+        let observer = sender.client.worker.lock_service().write_observer();
+        let db = sender.db();
         if !observer.is_library_key(rules, db, name) {
             return WritePlan::Forward;
         }
@@ -223,7 +224,8 @@ pub fn send_observed(observation: Observation, command: &[u8], callers: &LockCal
         return send(&(Rc::new(run) as Rc<dyn ReplySink>));
     }
     let reply = Rc::new(WithheldReply::new(run, is_admitted));
-    let (sink, withheld): (Rc<dyn ReplySink>, _) = (reply.clone(), reply.clone());
+    let sink: Rc<dyn ReplySink> = reply.clone();
+    let withheld = reply.clone();
     observation.send(
         (&callers.as_service, link),
         || send(&sink),

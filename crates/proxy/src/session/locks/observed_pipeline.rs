@@ -36,7 +36,8 @@ impl ObservedPipeline {
 
     /// Sends the commands between their reads. The client gets the reply to a write only after its keys have been recorded.
     pub async fn run(self, conn: &mut Connection) -> Result<(), Disconnected> {
-        let (total, last) = (pending_replies(conn), self.positions.last().copied().unwrap_or(0));
+        let total = pending_replies(conn);
+        let last = self.positions.last().copied().unwrap_or(0);
         let mut unrecorded = read_before(conn, self.observations).await?;
         let mut positions = &self.positions[..];
         // Long replies fill the output before the last one has arrived, so those that are complete are recorded and passed on first.

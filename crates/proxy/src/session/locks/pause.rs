@@ -73,7 +73,8 @@ async fn wait_for_end_or_denial(conn: &mut Connection, command: &[u8]) -> Serial
 /// Detects a `CLIENT PAUSE` that was ended directly on the upstream: a no-op write completes when the pause ends. The write has a link of
 /// its own, so that no read waits behind it.
 fn probe_client_pause_end(worker: &Worker, pause_count: u64) {
-    let (links, shared) = (worker.links(), worker.shared.clone());
+    let links = worker.links();
+    let shared = worker.shared.clone();
     tokio::task::spawn_local(async move {
         let Ok(mut link) = links.try_take_dedicated(&LinkKey::for_service_user(links.url_db())).await else {
             return;

@@ -25,7 +25,8 @@ impl LockClient {
         {
             return Ok(false);
         }
-        let (context, stop_waiting) = (self.request_context(conn), StopWaiting::default());
+        let context = self.request_context(conn);
+        let stop_waiting = StopWaiting::default();
         let caller = conn.worker().router.caller(conn.key().clone(), Lane::Scripts);
         self.has_used_blocking_command = false;
         let run = call.run(&context, (command, &caller), conn.key().resp, &stop_waiting);

@@ -80,7 +80,8 @@ impl LockClient {
 
     /// Returns whether the key holds ordinary data on a quorum's data master. The other masters lack the key, and would grant the lock.
     async fn check_key_holds_data(&mut self, conn: &Connection, call: &SetNxArgs<'_>) -> Result<bool, Disconnected> {
-        let (masters, key) = (self.master_callers(conn), LockKey::new(conn.key().db, call.key));
+        let masters = self.master_callers(conn);
+        let key = LockKey::new(conn.key().db, call.key);
         conn.while_connected(conn.worker().lock_service().quorum_writes().prepare_set_nx(&masters, &key, call.value))
             .await
     }
@@ -153,7 +154,9 @@ impl LockClient {
     async fn record_hold(&mut self, conn: &Connection, hold: SetNxHold) -> Result<(), Disconnected> {
         if self.set_nx_holds.is_full() {
             // Make room: most recorded locks were released by a script or have expired without Lockgate noticing.
-            let (links, all, ended) = (conn.worker().links(), self.set_nx_holds.newest_first(), RefCell::default());
+            let links = conn.worker().links();
+            let all = self.set_nx_holds.newest_first();
+            let ended = RefCell::default();
             conn.while_connected(Box::pin(verify_set_nx_holds(&links, &conn.key().identity, &all, &ended, false)))
                 .await?;
             self.set_nx_holds.remove_ended(&ended.into_inner());

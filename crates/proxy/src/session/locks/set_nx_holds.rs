@@ -118,7 +118,8 @@ pub async fn verify_set_nx_holds(
     stop_if_held: bool,
 ) -> bool {
     for batch in holds.chunks(HOLD_CHECK_BATCH_SIZE) {
-        let (mut replies, mut is_any_held) = (Vec::with_capacity(batch.len()), false);
+        let mut replies = Vec::with_capacity(batch.len());
+        let mut is_any_held = false;
         for hold in batch {
             let key = LinkKey { identity: identity.clone(), db: hold.db, resp: Resp::V2 };
             replies.push(links.caller(&links.pool(key)).call(encoded(&[b"GET", &hold.key])));

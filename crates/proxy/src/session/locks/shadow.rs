@@ -23,7 +23,8 @@ pub fn shadow_mode_sink(
 ) -> Rc<dyn ReplySink> {
     let lock_service = worker.lock_service().clone();
     let attempt = Cell::new(Some(lock_service.shadow_mode_stats().begin_set_nx(rule, call, db, client_id)));
-    let (form, reply_prefix) = (call.syntax, RefCell::new(Vec::new()));
+    let form = call.syntax;
+    let reply_prefix = RefCell::new(Vec::new());
     run.observed_by(move |bytes, completed| {
         let mut reply_prefix = reply_prefix.borrow_mut();
         let room = REPLY_PREFIX_MAX_BYTES.saturating_sub(reply_prefix.len());

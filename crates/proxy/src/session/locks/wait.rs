@@ -103,7 +103,8 @@ async fn drive_lock_call<T>(
     waiting_command: Option<&[u8]>,
     stop_waiting: Option<&StopWaiting>,
 ) -> SerialResult<Option<T>> {
-    let (may_wait, output) = (waiting_command.is_some(), conn.client.output.clone());
+    let may_wait = waiting_command.is_some();
+    let output = conn.client.output.clone();
     let mut closed = pin!(output.closed_by_peer());
     let mut read_ahead = if may_wait && stop_waiting.is_none() { ReadAhead::start(&conn.client) } else { None };
     let mut read_ahead_delay = pin!(tokio::time::sleep(READ_AHEAD_DELAY));

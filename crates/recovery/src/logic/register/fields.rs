@@ -83,7 +83,8 @@ impl Grantor {
         let mut words = text.splitn(4, ' ');
         let name = words.next()?;
         let status = STATUS_NAMES.iter().find(|(_, known)| *known == name)?.0;
-        let (refreshed_unix_ms, lease_max_ms) = (words.next()?.parse().ok()?, parse_length(words.next()?)?);
+        let refreshed_unix_ms = words.next()?.parse().ok()?;
+        let lease_max_ms = parse_length(words.next()?)?;
         let rest = words.next()?;
         let with_bound = rest.rsplit_once(BOUND_PREFIX).and_then(|(host, bound)| Some((host, parse_length(bound)?)));
         let (host, bound_ms) = with_bound.unwrap_or((rest, lease_max_ms));
@@ -98,8 +99,10 @@ fn parse_length(word: &str) -> Option<u64> {
 fn parse_guards(text: &str) -> StoredGuards {
     let parse = |guard: &str| {
         let mut parts = guard.split(':');
-        let (id, until_unix_ms) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-        let (length_ms, slots) = (parse_length(parts.next()?)?, SlotSet::parse(parts.next()?)?);
+        let id = parts.next()?.parse().ok()?;
+        let until_unix_ms = parts.next()?.parse().ok()?;
+        let length_ms = parse_length(parts.next()?)?;
+        let slots = SlotSet::parse(parts.next()?)?;
         let node_hash = parts.next().and_then(|hash| hash.parse().ok()).unwrap_or(0);
         Some((id, StoredGuard { until_unix_ms, length_ms, slots, node_hash }))
     };

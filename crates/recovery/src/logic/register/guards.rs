@@ -75,7 +75,8 @@ impl Guards {
         clock: MasterClock,
         now: MonotonicTime,
     ) {
-        let (until, node_hash) = (now.plus_ms(length_ms), node.map_or(0, hash_of));
+        let until = now.plus_ms(length_ms);
+        let node_hash = node.map_or(0, hash_of);
         let is_free = |id: &u64| !self.ended_ids.contains(id) && !self.by_id.contains_key(id);
         let id = (clock.to_unix_ms(until)..).find(is_free).expect("few IDs are in use");
         self.insert(id, Guard { until, length_ms, slots: slots.clone(), node_hash });
@@ -83,7 +84,8 @@ impl Guards {
 
     /// The IDs of the guards that stand for the leases of `node`, and all their slots.
     pub fn of_node(&self, node: &str) -> (Vec<u64>, SlotSet) {
-        let (mut ids, mut slots) = (Vec::new(), SlotSet::default());
+        let mut ids = Vec::new();
+        let mut slots = SlotSet::default();
         for (id, guard) in self.by_id.iter().filter(|(_, guard)| guard.node_hash == hash_of(node)) {
             ids.push(*id);
             slots.extend_from(&guard.slots);
@@ -172,7 +174,9 @@ impl Guards {
         for (id, Guard { until, length_ms, slots, node_hash }) in &self.by_id {
             debug_assert!(!self.ended_ids.contains(id), "a guard that has ended is never stored again");
             let until_unix_ms = stored.get(id).map_or_else(|| clock.to_unix_ms(*until), |guard| guard.until_unix_ms);
-            let (length_ms, slots, node_hash) = (*length_ms, slots.clone(), *node_hash);
+            let length_ms = *length_ms;
+            let slots = slots.clone();
+            let node_hash = *node_hash;
             wanted.insert(*id, StoredGuard { until_unix_ms, length_ms, slots, node_hash });
         }
         wanted

@@ -36,7 +36,8 @@ type KnownGrantor = (String, Grantor, MonotonicTime);
 impl GrantorState {
     /// Call it before the slots are opened.
     pub fn on_recovery(&mut self, recovery: CompletedRecovery, node: &impl GrantorNode) {
-        let (mut expected, mut missing) = (Grantors::new(), Vec::new());
+        let mut expected = Grantors::new();
+        let mut missing = Vec::new();
         for (name, grantor, read_at) in self.grantors_before(&recovery) {
             // Under `failover.strict`, the others go on without a node that has been silent for this long, so it cannot rely on a bound.
             let is_stale = self.is_strict && read_at.plus_ms(self.patience_ms()) <= recovery.started_at;
@@ -90,7 +91,8 @@ impl GrantorState {
         }
         self.recovery_count += 1;
         let CompletedRecovery { epoch, slots, present_nodes, .. } = recovery;
-        let (number, completed_at) = (self.recovery_count, node.now());
+        let number = self.recovery_count;
+        let completed_at = node.now();
         self.unreconciled.push(UnreconciledRecovery {
             number,
             epoch,

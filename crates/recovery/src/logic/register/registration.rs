@@ -95,7 +95,8 @@ impl Registration {
                     .refresh_count
                     .saturating_add((known.grantor.refreshed_unix_ms != grantor.refreshed_unix_ms).into())
             });
-            let (unchanged_us, counted_until) = (0, trip.replied_at);
+            let unchanged_us = 0;
+            let counted_until = trip.replied_at;
             let begun = || ObservedGrantor { grantor: grantor.clone(), unchanged_us, counted_until, refresh_count };
             let mut observed = known.filter(|known| known.grantor == grantor).unwrap_or_else(begun);
             // The send time counts, because this process may have been paused before it saw the reply.

@@ -360,7 +360,9 @@ impl GrantorState {
     }
 
     fn read(&mut self, id: RegistrationId, (register, trip): (Register, RoundTrip), master: &MasterFacts) {
-        let (slot, clock, now) = (master.roster_slot, master.clock, trip.replied_at);
+        let slot = master.roster_slot;
+        let clock = master.clock;
+        let now = trip.replied_at;
         let registration = self.registrations.get_mut(&id).expect("a registration stays while its epoch is open");
         let earlier =
             registration.register.as_ref().filter(|_| registration.is_continued_by(&register, slot, &self.name));

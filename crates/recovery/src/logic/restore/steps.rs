@@ -72,7 +72,8 @@ fn has_lease_to_write(entry: &Entry, now: MonotonicTime) -> bool {
 }
 
 fn goal_of(entry: &Entry, trust: Trust, now: MonotonicTime) -> Goal<'_> {
-    let (value, until) = (entry.value(), entry.until);
+    let value = entry.value();
+    let until = entry.until;
     match trust {
         _ if !has_lease_to_write(entry, now) => Goal::Clear,
         Trust::Late { .. } if entry.is_superseded && entry.is_copy() => Goal::Clear,

@@ -80,7 +80,8 @@ impl TestRound {
     /// Phase 1 on a master with this counter and value.
     fn digest(nodes: &[Ledger], counter: u64, value: Option<&[u8]>, trust: Trust) -> TestRound {
         let cutoffs: Cutoffs = [(CounterId { db: 0, slot: 0 }, counter)].into_iter().collect();
-        let (mut posted, mut digests) = (Vec::new(), DigestSet::default());
+        let mut posted = Vec::new();
+        let mut digests = DigestSet::default();
         nodes.iter().for_each(|node| collect_digests(node, &cutoffs, NOW, &mut posted));
         digests.add_encoded(&encode_digests(&posted));
         TestRound { value: value.map(<[u8]>::to_vec), cutoffs, trust, digests, lost: Vec::new() }
@@ -88,7 +89,8 @@ impl TestRound {
 
     /// Phases 2 and 3.
     fn decision(&mut self, nodes: &mut [Ledger]) {
-        let (mut posted, mut locks) = (Vec::new(), DigestSet::default());
+        let mut posted = Vec::new();
+        let mut locks = DigestSet::default();
         for node in &mut *nodes {
             collect_unclaimed_locks(node, &self.digests, &mut posted);
             self.lost.extend(apply_digests(node, &self.digests, &self.cutoffs, self.trust, NOW));
@@ -142,7 +144,8 @@ fn recover(a: &[(u64, Write<'_>)], b: &[(u64, Write<'_>)], counter: u64, value: 
 
 #[test]
 fn a_token_that_is_used_again_is_held_whatever_the_master_has_kept() {
-    let (a, b) = ([(10, Take(ANN)), (30, Take(ANN))], [(20, Release(ANN))]);
+    let a = [(10, Take(ANN)), (30, Take(ANN))];
+    let b = [(20, Release(ANN))];
     for (counter, value) in [(0, None), (10, Some(ANN)), (20, None), (30, Some(ANN))] {
         assert_eq!(recover(&a, &b, counter, value).as_deref(), Some(ANN), "at {counter}");
     }
@@ -214,7 +217,8 @@ fn a_released_token_stays_if_its_key_may_have_it_again() {
 fn the_release_of_a_hold_whose_mode_is_unknown_ends_no_other_hold() {
     let shared =
         NewValue { mode: LockMode::SHARED, ..NewValue::new(b"ann", PriorityLevel::Normal, 7, "node", CallId(1)) };
-    let (ann, bob) = (key().for_holder(b"ann"), key().for_holder(b"bob"));
+    let ann = key().for_holder(b"ann");
+    let bob = key().for_holder(b"bob");
     let mut nodes = [ledger(&[]), ledger(&[])];
     let value = shared.to_grant(Fence(10)).value;
     nodes[0].record(&ann, Record { number: 10, position: 0, state: present(&value), origin: Origin::Take }, NOW);
@@ -227,7 +231,8 @@ fn the_release_of_a_hold_whose_mode_is_unknown_ends_no_other_hold() {
 
 #[test]
 fn only_released_holders_are_removed_from_a_hash() {
-    let (both, bob) = (hash_of(&[ANN, BOB]), hash_of(&[BOB]));
+    let both = hash_of(&[ANN, BOB]);
+    let bob = hash_of(&[BOB]);
     assert_eq!(recover(&[(20, Release(ANN))], &[], 10, Some(&both)), Some(bob));
     assert_eq!(recover(&[(20, Release(ANN)), (30, Release(BOB))], &[], 10, Some(&both)), None);
 }
@@ -284,7 +289,8 @@ fn a_node_sends_no_deletion_of_a_token_that_a_peer_restores() {
 
 #[test]
 fn a_hold_that_a_peer_has_extended_is_not_deleted_because_its_shortened_lease_has_run_out() {
-    let (hold, later) = (hold(5), NOW.plus_ms(200));
+    let hold = hold(5);
+    let later = NOW.plus_ms(200);
     let [mut shortener, extender] = [ledger(&[(5, Take(&hold))]), ledger(&[(7, Take(&hold))])];
     let state = KeyState::Present { content: Ok(&hold), left_ms: Some(100) };
     shortener.record(&key(), Record { number: 6, position: 0, state, origin: Origin::Take }, NOW);
@@ -322,7 +328,8 @@ fn a_hold_that_two_nodes_have_shortened_stays_if_the_peer_that_has_extended_it_d
 
 #[test]
 fn a_released_hold_is_deleted_although_the_next_one_has_run_out_and_the_peer_that_has_extended_it_dies() {
-    let (released, next) = (hold(5), hold(7));
+    let released = hold(5);
+    let next = hold(7);
     let mut nodes = [ledger(&[(6, ReleaseFence(5))]), ledger(&[(8, Take(&next))])];
     let state = KeyState::Present { content: Ok(&next), left_ms: Some(0) };
     nodes[0].record(&key(), Record { number: 7, position: 0, state, origin: Origin::Take }, NOW);
@@ -453,7 +460,8 @@ fn a_released_member_is_looked_for_if_the_rest_of_its_key_expires_after_its_note
         NOW,
     );
     let round = TestRound::digest(std::slice::from_ref(&node), 10, None, Trust::Full);
-    let (round, later) = ((&round.digests, &round.cutoffs, Trust::Full), NOW.plus_ms(LEASE_MS + 1));
+    let round = (&round.digests, &round.cutoffs, Trust::Full);
+    let later = NOW.plus_ms(LEASE_MS + 1);
     apply_digests(&mut node, round.0, round.1, Trust::Full, later);
     let [step] = &recovery_steps(&node, WritePhase::Clear, round, later)[..] else { panic!("no single step") };
     let mut released = ReleasedTokens::default();
@@ -500,7 +508,8 @@ fn a_late_node_restores_a_free_lock_if_the_notes_are_complete_or_it_has_no_fence
 
 #[test]
 fn a_late_node_removes_a_hold_that_has_come_back_only_if_its_owner_has_not_used_it() {
-    let (ended, next) = (hold(10), hold(30));
+    let ended = hold(10);
+    let next = hold(30);
     let repeated = extended_value(&ended).unwrap();
     for successor in [None, Some(&next[..])] {
         let own: Vec<_> = [(20, ReleaseFence(10))].into_iter().chain(successor.map(|next| (30, Take(next)))).collect();
@@ -517,7 +526,8 @@ fn a_late_node_removes_a_hold_that_has_come_back_only_if_its_owner_has_not_used_
 
 #[test]
 fn a_later_hold_ends_one_that_it_could_not_have_joined() {
-    let (shared, counted) = (LockMode::SHARED, LockMode::counted(2, 1).unwrap());
+    let shared = LockMode::SHARED;
+    let counted = LockMode::counted(2, 1).unwrap();
     let late = Trust::Late { first_fence: 15, is_informed: true };
     for (own, later, trust, is_ended) in [
         (shared, shared, late, false),
@@ -528,7 +538,8 @@ fn a_later_hold_ends_one_that_it_could_not_have_joined() {
     ] {
         let mut nodes = [(&b"ann"[..], own, 10), (b"bob", later, 20)].map(|(owner, mode, number)| {
             let value = NewValue { mode, ..NewValue::new(owner, PriorityLevel::Normal, 7, "node", CallId(1)) };
-            let (value, mut node) = (value.to_grant(Fence(number)).value, ledger(&[]));
+            let value = value.to_grant(Fence(number)).value;
+            let mut node = ledger(&[]);
             let record = Record { number, position: 0, state: present(&value), origin: Origin::Take };
             node.record(&key().for_holder(owner), record, NOW);
             node
@@ -542,7 +553,8 @@ fn a_later_hold_ends_one_that_it_could_not_have_joined() {
 #[test]
 fn a_successor_recovers_like_the_node_that_has_stopped() {
     for (writes, expected) in [(&[(10, Take(ANN))][..], Some(ANN)), (&[(10, Take(BOB)), (20, Release(BOB))], None)] {
-        let (stopping, mut successor) = (ledger(writes), ledger(&[(5, Take(BOB))]));
+        let stopping = ledger(writes);
+        let mut successor = ledger(&[(5, Take(BOB))]);
         let mut list = ChunkWriter::default();
         stopping.collect_index_keys(|_| true, IndexDetail::Handover, NOW, &mut list);
         list.push_released(&stopping.encode_released(NOW));

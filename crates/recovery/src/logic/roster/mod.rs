@@ -278,7 +278,9 @@ impl NodeRecord {
         let name = words.next()?;
         let phase = PHASE_NAMES.iter().find(|(_, known)| *known == name)?.0;
         let mut number = || parse_number(words.next());
-        let (round, progress, is_incomplete) = (number()?, number()?, number()? == 1);
+        let round = number()?;
+        let progress = number()?;
+        let is_incomplete = number()? == 1;
         Some(NodeRecord { round, phase, progress, is_incomplete, fence_offset_us: number()?, fence_floor: number()? })
     }
 }
@@ -391,7 +393,8 @@ impl Roster {
 
     /// The slots that any node has excluded from this round.
     pub fn excluded_slots(&self) -> ExcludedSlots {
-        let (round, mut all) = (self.round().unwrap_or_default().number, ExcludedSlots::default());
+        let round = self.round().unwrap_or_default().number;
+        let mut all = ExcludedSlots::default();
         let posted =
             self.fields_by_node(EXCLUDED_SLOTS_FIELD_PREFIX).filter_map(|(_, text)| ExcludedSlots::parse(text, round));
         posted.for_each(|excluded| all.add(&excluded));
@@ -454,7 +457,8 @@ impl Roster {
         now_s: u64,
     ) -> (Round, Vec<RosterEdit>) {
         let before = self.round().unwrap_or_default();
-        let (is_same_epoch, number) = (before.epoch == epoch && !starts_over, before.number % MAX_FENCE + 1);
+        let is_same_epoch = before.epoch == epoch && !starts_over;
+        let number = before.number % MAX_FENCE + 1;
         let is_late = is_same_epoch && self.has_been_completed();
         let first_fence = if is_same_epoch { before.first_fence } else { fence_floor };
         let round = Round {

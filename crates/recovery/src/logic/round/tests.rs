@@ -123,7 +123,8 @@ impl World {
 
     /// Visits every state that any order of steps leads to. No time passes, so nobody is marked silent.
     fn explore(self, mut check: impl FnMut(&World)) {
-        let (mut seen, mut open) = (HashSet::new(), vec![self]);
+        let mut seen = HashSet::new();
+        let mut open = vec![self];
         while let Some(world) = open.pop() {
             check(&world);
             for at in 0..world.members.len() {

@@ -74,10 +74,20 @@ impl AcquireArgs {
         options: &[&[u8]],
     ) -> Result<Self, ArgsError> {
         let owner = parse_owner(owner)?;
-        let (mut ttl_ms, mut wait_ms, mut level, mut meta, mut binding) = (None, None, None, None, None);
-        let (mut remaining, mut fence) = (options.iter(), None);
-        let (mut shared, mut limit, mut permits) = (None, None, None);
-        let (mut asynchronous, mut with_ttl, mut standby, mut max_hold_ms) = (None, None, None, None);
+        let mut ttl_ms = None;
+        let mut wait_ms = None;
+        let mut level = None;
+        let mut meta = None;
+        let mut binding = None;
+        let mut remaining = options.iter();
+        let mut fence = None;
+        let mut shared = None;
+        let mut limit = None;
+        let mut permits = None;
+        let mut asynchronous = None;
+        let mut with_ttl = None;
+        let mut standby = None;
+        let mut max_hold_ms = None;
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
             match lowercase_into(option, &mut [0; OPTION_NAME_MAX_BYTES]).unwrap_or_default() {
@@ -148,7 +158,8 @@ pub struct ExtendArgs {
 impl ExtendArgs {
     /// Parses the key, the owner, the lease and the options. The caller must have checked the arity.
     pub(super) fn parse(params: &[&[u8]]) -> Result<Self, ArgsError> {
-        let (mut fence, mut with_ttl) = (None, None);
+        let mut fence = None;
+        let mut with_ttl = None;
         let mut remaining = params[3..].iter();
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
@@ -206,7 +217,8 @@ pub struct LockTransferArgs {
 impl LockTransferArgs {
     /// Parses `key from to [TTL ms] [FENCE n]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, ArgsError> {
-        let (mut ttl_ms, mut fence) = (None, None);
+        let mut ttl_ms = None;
+        let mut fence = None;
         let mut remaining = args[3..].iter();
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));

@@ -17,7 +17,8 @@ pub struct FreezeArgs {
 impl FreezeArgs {
     /// `params` has at least the pattern and the reason.
     pub(super) fn parse(params: &[&[u8]]) -> Result<FreezeArgs, ArgsError> {
-        let (pattern, reason) = (params[0].to_vec(), params[1].to_vec());
+        let pattern = params[0].to_vec();
+        let reason = params[1].to_vec();
         if !(1..=PATTERN_BYTES_MAX).contains(&pattern.len()) {
             return Err(ArgsError::PatternLength { max: PATTERN_BYTES_MAX });
         }

@@ -28,7 +28,9 @@ impl AcquireAllArgs {
     /// Parses `numkeys key… owner [TTL ms] [WAIT ms] [PRIORITY level]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, ArgsError> {
         let (keys, owner, options) = parse_keys_and_owner(args)?;
-        let (mut ttl_ms, mut wait_ms, mut priority) = (None, None, None);
+        let mut ttl_ms = None;
+        let mut wait_ms = None;
+        let mut priority = None;
         let mut remaining = options.iter();
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));

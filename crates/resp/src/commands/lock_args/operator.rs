@@ -25,7 +25,10 @@ impl LockListArgs {
     /// Parses `cursor [MATCH glob] [COUNT n] [OWNER owner] [NOSCAN]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, ArgsError> {
         let cursor = parse_unsigned(args[0]).ok_or(ArgsError::Cursor)?;
-        let (mut pattern, mut count, mut owner, mut no_scan) = (None, None, None, None);
+        let mut pattern = None;
+        let mut count = None;
+        let mut owner = None;
+        let mut no_scan = None;
         let mut remaining = args[1..].iter();
         while let Some(keyword) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(keyword));
@@ -58,7 +61,11 @@ impl HistoryArgs {
     /// Parses `key [COUNT n] [OWNER owner] [SINCE ms] [UNTIL ms] [GLOB]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, ArgsError> {
         let parse_time = |text| parse_unsigned(text).ok_or(ArgsError::Time);
-        let (mut count, mut owner, mut since_ms, mut until_ms, mut glob) = (None, None, None, None, None);
+        let mut count = None;
+        let mut owner = None;
+        let mut since_ms = None;
+        let mut until_ms = None;
+        let mut glob = None;
         let mut remaining = args[1..].iter();
         while let Some(keyword) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(keyword));
@@ -102,7 +109,8 @@ impl ProfileArgs {
             b"overruns" => Ok(ProfileOrder::Overruns),
             _ => Err(ArgsError::ProfileOrder),
         };
-        let (mut count, mut order) = (None, None);
+        let mut count = None;
+        let mut order = None;
         let mut remaining = args.iter();
         while let Some(keyword) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(keyword));

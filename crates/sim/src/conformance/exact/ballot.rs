@@ -189,7 +189,9 @@ pub fn vote(model: &mut KeyspaceModel, call: &BallotCall) -> Result<ExpectedRepl
             (TargetState::Free, ExpectedReply::Integer(-2))
         }
     };
-    let (mut counter_before, mut guard_ms, mut new_run) = (None, 0, String::new());
+    let mut counter_before = None;
+    let mut guard_ms = 0;
+    let mut new_run = String::new();
     let registrations = call.turn.as_ref().map(|turn| Registrations::read(model, turn));
     let must_yield = registrations.as_ref().is_some_and(Registrations::must_yield);
     match &call.write {
@@ -283,7 +285,8 @@ fn match_lock(release: &BallotRelease, lock: &LockParts<'_>) -> (TargetState, &'
 /// Arms the restart guard once per run. A master is new until it is bootstrapped or its first guard ends.
 fn update_record(model: &mut KeyspaceModel, call: &BallotCall) -> Result<RunRecord, CommandFailure> {
     model.check_permission("time", "")?;
-    let (now_ms, run_id) = (model.now_ms(), model.run_id.clone());
+    let now_ms = model.now_ms();
+    let run_id = model.run_id.clone();
     let stored = model.get(RUN_RECORD_KEY).ok().flatten().and_then(|text| RunRecord::parse(&text));
     let (mut record, branch) = match stored.clone() {
         Some(record) if record.run_id == run_id => (record, "record: this run"),

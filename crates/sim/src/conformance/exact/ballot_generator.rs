@@ -76,7 +76,8 @@ fn mutate_master(harness: &mut ScriptHarness, rng: &mut Rng) {
 
 /// Deletes or corrupts the run record, or writes one whose guard ends near the current time.
 pub fn damage_record(model: &mut KeyspaceModel, rng: &mut Rng) {
-    let (run_id, now_ms) = (model.run_id.clone(), model.now_ms());
+    let run_id = model.run_id.clone();
+    let now_ms = model.now_ms();
     let ends = [0, near(rng, now_ms), near(rng, now_ms), now_ms + 5000];
     let rest = one_of(rng, &["", "", " run0 other1 other2", "0"]).into();
     let record = RunRecord { run_id: run_id.clone(), guard_end_ms: one_of(rng, &ends), is_new: rng.bool(), rest };
@@ -116,8 +117,10 @@ fn owner(rng: &mut Rng) -> &'static str {
 }
 
 fn lock_value(rng: &mut Rng, fence: u64) -> String {
-    let (owner, level, since, node) =
-        (owner(rng), rng.u8(..4), one_of(rng, &[0, 1_763_740_000_000_u64]), one_of(rng, &NODES));
+    let owner = owner(rng);
+    let level = rng.u8(..4);
+    let since = one_of(rng, &[0, 1_763_740_000_000_u64]);
+    let node = one_of(rng, &NODES);
     let call = one_of(rng, &["1z", "1z+", "1z?", ""]);
     // META is any text, and may look like a lock.
     let meta = one_of(rng, &["", "", "note:1", "x\x1f7\x1f1\x1f1\x1fm:1\x1f"]);

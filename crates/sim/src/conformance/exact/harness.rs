@@ -65,7 +65,8 @@ pub struct ScriptHarness {
 
 impl ScriptHarness {
     pub fn start(script: &'static Script) -> Self {
-        let (server, recorder) = (Server::start(), TextRecorder::default());
+        let server = Server::start();
+        let recorder = TextRecorder::default();
         poll_ready(script.run(&recorder.caller(), &[], &[])).unwrap();
         let texts = [format!("{FIXED_CLOCK}{}", recorder.0.borrow()), DUMP_SCRIPT.to_owned()];
         let [script_digest, dump_digest] =
@@ -98,7 +99,10 @@ impl ScriptHarness {
         let mut request = Vec::new();
         commands.iter().for_each(|command| encode_command(command, &mut request));
         self.socket.write_all(&request).unwrap();
-        let (mut replies, mut reply, mut scanner, mut chunk) = (Vec::new(), Vec::new(), ReplyScanner::new(), [0; 4096]);
+        let mut replies = Vec::new();
+        let mut reply = Vec::new();
+        let mut scanner = ReplyScanner::new();
+        let mut chunk = [0; 4096];
         while replies.len() < commands.len() {
             let length = self.socket.read(&mut chunk).unwrap();
             assert!(length > 0, "the server closed the connection");
@@ -144,7 +148,8 @@ impl ScriptHarness {
         arguments: &[String],
         specification: impl FnOnce(&mut KeyspaceModel) -> Result<ExpectedReply, CommandFailure>,
     ) {
-        let (now_us, before) = (self.model.now_us, self.model.keys.clone());
+        let now_us = self.model.now_us;
+        let before = self.model.keys.clone();
         let mut call = owned_args(&[&["EVALSHA", &self.script_digest, &keys.len().to_string()], keys].concat());
         call.extend(
             arguments.iter().cloned().chain([now_us / 1_000_000, now_us % 1_000_000].map(|part| part.to_string())),
@@ -197,7 +202,9 @@ impl ScriptHarness {
     /// Deletes the counter in `key`, or overwrites it with garbage or a number at a boundary.
     pub fn damage_counter(&mut self, rng: &mut Rng, key: &str) {
         let now_us = self.model.now_us;
-        let (limit, hex, padded) = (now_us + MAX_FENCE_LEAD_US, format!("{now_us:#x}"), format!("0{now_us}"));
+        let limit = now_us + MAX_FENCE_LEAD_US;
+        let hex = format!("{now_us:#x}");
+        let padded = format!("0{now_us}");
         let garbage = ["", "x", "nan", "inf", "-5", "1.5", "1e3", " 7", "7 ", "7x", "x7", &hex, &padded];
         let numbers = [0, 1, 5, now_us - 1, now_us, now_us + 1, now_us + (3 << 32), limit - 1, limit, limit + 1];
         match rng.u8(..8) {
@@ -228,7 +235,8 @@ fn owned_args(parts: &[&str]) -> Vec<String> {
 
 /// Returns the commands that enable `faults`, and those that disable them.
 fn fault_commands(faults: &CallFaults, keys: &[&str]) -> (Vec<Vec<String>>, Vec<Vec<String>>) {
-    let (mut begin, mut end) = (Vec::new(), Vec::new());
+    let mut begin = Vec::new();
+    let mut end = Vec::new();
     if faults.is_out_of_memory {
         begin.push(owned_args(&["CONFIG", "SET", "maxmemory", "1"]));
     }

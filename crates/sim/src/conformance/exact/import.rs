@@ -92,7 +92,8 @@ fn import(model: &mut KeyspaceModel, call: ImportCall) -> Result<ExpectedReply, 
 fn advance_counter(model: &mut KeyspaceModel, floor: u64) -> Result<u64, CommandFailure> {
     model.check_permission("time", "")?;
     let text = model.text(COUNTER_KEY).map(str::to_owned);
-    let (counter, min_fence) = (model.plausible_counter(text.as_deref()), floor.max(model.now_us));
+    let counter = model.plausible_counter(text.as_deref());
+    let min_fence = floor.max(model.now_us);
     let (next, branch) = match counter {
         Some(counter) if counter > min_fence => (counter + 1, "highest: counter"),
         Some(counter) if counter == min_fence => (counter + 1, "highest: counter, in a tie"),

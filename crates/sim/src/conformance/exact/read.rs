@@ -71,7 +71,8 @@ fn take_number(model: &mut KeyspaceModel, floor: u64, ahead_us: u64) -> u64 {
 pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
     let locks = random_keys(&mut harness.model, rng);
     let now_us = harness.model.now_us;
-    let (floor, ahead_us) = (now_us + rng.u64(..20) - 10, one_of(rng, &[0, 5]));
+    let floor = now_us + rng.u64(..20) - 10;
+    let ahead_us = one_of(rng, &[0, 5]);
     match rng.u8(..8) {
         0 => drop(harness.model.keys.remove(COUNTER)),
         1 => drop(harness.model.keys.insert(COUNTER.into(), (KeyContent::List, KeyExpiry::Never))),
@@ -79,7 +80,8 @@ pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
         _ => harness.model.put(COUNTER, (floor + rng.u64(..8) - 3).to_string(), KeyExpiry::Never),
     }
     harness.choose_faults(rng, &[("get", Some("b")), ("pttl", None), ("incr", None)]);
-    let (bytes_max, numbers_absence) = (one_of(rng, &[LIBRARY_VALUE_BYTES_MAX, SET_LOCK_VALUE_BYTES_MAX]), rng.bool());
+    let bytes_max = one_of(rng, &[LIBRARY_VALUE_BYTES_MAX, SET_LOCK_VALUE_BYTES_MAX]);
+    let numbers_absence = rng.bool();
     let arguments = [
         bytes_max.to_string(),
         u8::from(numbers_absence).to_string(),

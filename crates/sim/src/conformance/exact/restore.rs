@@ -189,7 +189,8 @@ pub fn random_keys(model: &mut KeyspaceModel, rng: &mut Rng) -> Vec<&'static str
 fn random_step(model: &KeyspaceModel, key: &'static str, rng: &mut Rng) -> Step {
     let stored = model.keys.get(key).map(|(content, _)| content).filter(|content| **content != KeyContent::List);
     let mut pick = || stored.filter(|_| rng.bool()).cloned().unwrap_or_else(|| random_content(rng));
-    let (content, expected) = (pick(), encode(&pick()).unwrap_or_default());
+    let content = pick();
+    let expected = encode(&pick()).unwrap_or_default();
     let leases_ms = [LEASE_MS / 2, LEASE_MS - 60, LEASE_MS + 10, LEASE_MS + 70, LEASE_MS + 120, 2 * LEASE_MS];
     let lease = match rng.u8(..8) {
         0 | 1 => KeyExpiry::After(0),

@@ -109,7 +109,8 @@ fn roster(model: &mut KeyspaceModel, call: &RosterCall) -> Result<ExpectedReply,
 pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
     let denials = [("hget", None), ("hset", Some(ROSTER_KEY)), ("hset", Some(NOTES_KEY)), ("hdel", None)];
     harness.choose_faults(rng, &[&denials[..], &[("del", None), ("pexpire", None), ("hgetall", None)]].concat());
-    let (model, key) = (&mut harness.model, one_of(rng, &[ROSTER_KEY, NOTES_KEY]));
+    let model = &mut harness.model;
+    let key = one_of(rng, &[ROSTER_KEY, NOTES_KEY]);
     match rng.u8(..16) {
         0 => drop(model.keys.remove(key)),
         1 => drop(model.keys.insert(key.into(), (KeyContent::List, any_expiry(rng)))),

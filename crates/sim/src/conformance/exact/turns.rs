@@ -75,7 +75,8 @@ impl<'a> Registrations<'a> {
         let text = model.check_permission("time", "").and_then(|()| model.get(TURN_KEY)).ok().flatten();
         let all = text.iter().flat_map(|text| text.split_inclusive('\n')).filter_map(Registration::parse);
         let (own, mut others): (Vec<_>, Vec<_>) = all.partition(|registration| registration.node == turn.node);
-        let (in_force, count) = (model.now_ms() + 1..=model.now_ms() + TURN_MS, others.len());
+        let in_force = model.now_ms() + 1..=model.now_ms() + TURN_MS;
+        let count = others.len();
         others.retain(|registration| in_force.contains(&registration.expires_at_ms));
         model.cover_if(others.len() < count, "turn: a registration is not in force");
         Registrations { turn, others, has_own: !own.is_empty() }
@@ -117,7 +118,8 @@ impl<'a> Registrations<'a> {
 
 /// Replaces the registrations, or keeps them. Their key gets an expiry that the test does not reach.
 pub fn mutate_registrations(model: &mut KeyspaceModel, rng: &mut Rng) {
-    let (now_ms, mut text) = (model.now_ms(), String::new());
+    let now_ms = model.now_ms();
+    let mut text = String::new();
     match rng.u8(..12) {
         0 => drop(model.keys.remove(TURN_KEY)),
         1 => drop(model.keys.insert(TURN_KEY.into(), (KeyContent::List, KeyExpiry::Never))),
@@ -125,7 +127,8 @@ pub fn mutate_registrations(model: &mut KeyspaceModel, rng: &mut Rng) {
         3..=6 => {
             for node in NODES {
                 let expires_at_ms = now_ms + one_of(rng, &[0, 1, 700, 700, TURN_MS, TURN_MS + 1]);
-                let (rank, clock_us) = (one_of(rng, &RANKS).into(), rng.u64(..1 << 53));
+                let rank = one_of(rng, &RANKS).into();
+                let clock_us = rng.u64(..1 << 53);
                 text.extend(
                     rng.bool().then(|| Registration { node: node.into(), rank, clock_us, expires_at_ms }.line()),
                 );

@@ -102,7 +102,8 @@ impl Spec {
         (requester, offers): (Waiter, &[CandidateWaiter]),
         arrival_us: u64,
     ) -> AcquireScriptReply {
-        let (rank, has_queue) = (requester.offer.rank, self.queues.contains_key(key));
+        let rank = requester.offer.rank;
+        let has_queue = self.queues.contains_key(key);
         let mut own_waiters = self.best_local_waiters(key, sender, offers);
         let goes_first = own_waiters.first().is_none_or(|first| rank <= first.offer.rank)
             && self

@@ -105,7 +105,8 @@ impl Spec {
     ) -> Option<(GrantRecipient, RegisteredWaiter)> {
         let other = self.best_remote_waiter(key, &sender.node);
         let mut own_waiters = own_waiters.into_iter();
-        let (first, second) = (own_waiters.next(), own_waiters.next());
+        let first = own_waiters.next();
+        let second = own_waiters.next();
         let is_own = first.as_ref().is_some_and(|first| {
             let own_registration = (first.offer.rank, &sender.node);
             other.as_ref().is_none_or(|(waiter_node, other)| own_registration < (other.offer.rank, waiter_node))

@@ -144,7 +144,9 @@ pub fn encode_lock_value(
     call: &str,
     meta: &[u8],
 ) -> Vec<u8> {
-    let (fence, level, at) = (fence.to_string(), level.number().to_string(), acquired_ms.to_string());
+    let fence = fence.to_string();
+    let level = level.number().to_string();
+    let at = acquired_ms.to_string();
     [owner, fence.as_bytes(), level.as_bytes(), at.as_bytes(), call.as_bytes(), meta].join(&FIELD_SEPARATOR)
 }
 
@@ -183,7 +185,8 @@ impl Spec {
         let counter = counter.and_then(|text| text.parse().ok()).filter(is_plausible);
         let above =
             counter.into_iter().chain(self.ending_fence.filter(is_plausible)).max().map_or(0, |fence| fence + 1);
-        let (clock, min_fence) = (self.now_us + ahead_us, floor.max(above));
+        let clock = self.now_us + ahead_us;
+        let min_fence = floor.max(above);
         let by_clock = (clock..clock + MAX_STALL_US).contains(&fence) && fence >= min_fence;
         assert!(
             by_clock || (fence == min_fence && fence >= clock),

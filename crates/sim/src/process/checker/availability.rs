@@ -322,7 +322,8 @@ impl Availability {
 
     /// Whether the outages of the node that overlap `period` have used up `failover.grace` by `at_us`.
     fn is_away_too_long(&self, run: RunId, period: RangeInclusive<u64>, at_us: u64) -> bool {
-        let (from_us, report_us) = (*period.start(), REPORT_TRIPS * self.max_latency_us);
+        let from_us = *period.start();
+        let report_us = REPORT_TRIPS * self.max_latency_us;
         let outages = self.outages_between(run, from_us, at_us.min(*period.end()));
         let away_us: u64 =
             outages.map(|outage| outage.to_us.min(at_us) - outage.from_us.max(from_us).min(at_us) + report_us).sum();

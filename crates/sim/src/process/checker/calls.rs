@@ -41,7 +41,9 @@ impl Checker {
         self.counts.calls += 1;
         self.trace(|| {
             let kind = if request.value.is_some() { ", by SET NX" } else { "" };
-            let (client_id, level, ms) = (request.client_id, request.level, request.wait_us / 1000);
+            let client_id = request.client_id;
+            let level = request.level;
+            let ms = request.wait_us / 1000;
             format!(
                 "client {client_id} asks for {:?} at level {level}, waits {ms} ms{kind}",
                 format_keys(&request.keys)
@@ -129,7 +131,10 @@ impl Checker {
 
     fn push_intent(&mut self, key: &[u8], owner: &[u8], fence: Option<u64>) -> u64 {
         self.last_id += 1;
-        let (key, owner, id, since_us) = (key.to_vec(), owner.to_vec(), self.last_id, self.now_us);
+        let key = key.to_vec();
+        let owner = owner.to_vec();
+        let id = self.last_id;
+        let since_us = self.now_us;
         self.release_intents.push(ReleaseIntent { key, owner, id, since_us, connection: None, fence });
         id
     }
@@ -219,7 +224,8 @@ impl Checker {
         hold.reported_on = connection;
         hold.reported_us.get_or_insert(self.now_us);
         hold.last_reported_us = Some(self.now_us);
-        let (was_reported, hold_copy) = (std::mem::replace(&mut hold.is_reported, true), hold.clone());
+        let was_reported = std::mem::replace(&mut hold.is_reported, true);
+        let hold_copy = hold.clone();
         // The reply may come from a master that has been replaced by one with the claim.
         if hold_copy.is_claim && !self.was_ever(key, sent_us, |version| version.is_hold(hold_id)) {
             self.fail(format!("{hold_id} was granted {} while it was only a claim", key.escape_ascii()));

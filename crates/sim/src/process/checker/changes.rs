@@ -176,7 +176,8 @@ impl Checker {
         else {
             return;
         };
-        let (until_ms, key) = (change.expires_at_ms, change.key.escape_ascii());
+        let until_ms = change.expires_at_ms;
+        let key = change.key.escape_ascii();
         // An owner whose claim is released may still be the next waiter, and then gets a new claim.
         let is_being_released =
             |owner: &[u8]| self.release_intents.iter().any(|intent| intent.key == change.key && intent.owner == owner);
@@ -257,7 +258,8 @@ impl Checker {
                 None if is_undo && hold.end.is_some() => {}
                 None if is_undo && self.has_lost_repeat(change, &hold, lock) => {}
                 None if hold.is_reported => {
-                    let (key, request) = (change.key.escape_ascii(), words.join(&b' '));
+                    let key = change.key.escape_ascii();
+                    let request = words.join(&b' ');
                     self.fail(format!(
                         "{} holds {key} and it was taken from it by {}",
                         hold.hold_id,
@@ -324,7 +326,8 @@ impl Checker {
             if must_be_new {
                 self.fail(format!("{hold_id} holds {} once more, after it had ended", key.escape_ascii()));
             }
-            let (past, started_us) = (lock.past_holds.remove(at), self.now_us);
+            let past = lock.past_holds.remove(at);
+            let started_us = self.now_us;
             return Hold {
                 is_claim,
                 is_provisional,

@@ -125,7 +125,8 @@ impl Checker {
         if !self.has_distinct_owners() || self.plan.has_async_calls {
             return self.update_shared_owner_cycles();
         }
-        let (mut needs, mut waits_for) = (WaitForGraph::new(), WaitForGraph::new());
+        let mut needs = WaitForGraph::new();
+        let mut waits_for = WaitForGraph::new();
         for call in self.calls.values() {
             let client_id = call.request.client_id;
             let is_blocking = |key: &&Key| {
@@ -281,7 +282,8 @@ impl Waiter {
     }
 
     fn is_in_cycle(&self, all: &[Waiter], for_certain: bool) -> bool {
-        let (mut seen, mut todo) = (BTreeSet::new(), vec![self]);
+        let mut seen = BTreeSet::new();
+        let mut todo = vec![self];
         while let Some(next) = todo.pop() {
             // The wait-for edge is certain only if a single key is blocked.
             if for_certain && (next.blocking_holds.len() > 1 || !next.is_certain) {
@@ -307,7 +309,8 @@ impl Waiter {
 type WaitForGraph = BTreeMap<ClientId, BTreeSet<ClientId>>;
 
 fn reaches_itself(waits: &WaitForGraph, client_id: ClientId) -> bool {
-    let (mut seen, mut todo) = (BTreeSet::new(), vec![client_id]);
+    let mut seen = BTreeSet::new();
+    let mut todo = vec![client_id];
     while let Some(next) = todo.pop() {
         for other in waits.get(&next).into_iter().flatten() {
             if *other == client_id {

@@ -118,9 +118,12 @@ impl Checker {
         for call in self.calls.values() {
             if self.is_certainly_waiting(call, key, self.now_us, lock) && self.ranks_ahead(self.worst_rank(call), next)
             {
-                let (one, since) = (&call.request, call.sent_us % 1_000_000_000);
+                let one = &call.request;
+                let since = call.sent_us % 1_000_000_000;
                 if !call.matches_hold(hold_id) {
-                    let (client_id, level, key) = (one.client_id, one.level, key.escape_ascii());
+                    let client_id = one.client_id;
+                    let level = one.level;
+                    let key = key.escape_ascii();
                     self.fail(format!(
                         "{hold_id} begins to hold {key}, before client {client_id} who waits for it since {since} at level {level}"
                     ));
@@ -134,7 +137,8 @@ impl Checker {
                 && poller != *hold_id;
             let rank = RankBound { level: ticket.level, arrival_us: ticket.certain_us };
             if is_valid && self.ranks_ahead(rank, next) && !lock.past_holds.iter().any(|past| past.hold_id == poller) {
-                let (key, since) = (key.escape_ascii(), ticket.certain_us % 1_000_000_000);
+                let key = key.escape_ascii();
+                let since = ticket.certain_us % 1_000_000_000;
                 self.fail(format!("{hold_id} begins to hold {key}, before {poller} who polls for it since {since}"));
             }
         }

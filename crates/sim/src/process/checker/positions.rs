@@ -33,7 +33,8 @@ impl Checker {
         (position, may_hold): (Option<i64>, bool),
     ) {
         self.counts.queries += 1;
-        let (owner_name, key_name) = (owner.escape_ascii(), key.escape_ascii());
+        let owner_name = owner.escape_ascii();
+        let key_name = key.escape_ascii();
         match position {
             Some(0) if may_hold => {
                 if !self.was_ever(key, sent_us, |state| state.has_owner(owner) && !state.is_claim()) {
@@ -42,7 +43,8 @@ impl Checker {
             }
             Some(position) if position > 0 => {
                 self.check_may_be_waiting(key, owner, sent_us);
-                let (min, max) = (self.best_position(key, owner, sent_us), self.max_waiters(key, sent_us) + 1);
+                let min = self.best_position(key, owner, sent_us);
+                let max = self.max_waiters(key, sent_us) + 1;
                 let is_fault_free = self.is_fault_free_for(POSITION_RETENTION_US);
                 if is_fault_free && !(min..=max).contains(&(position as usize)) {
                     self.fail(format!("{owner_name} has position {position} for {key_name}, not {min} to {max}"));
@@ -78,7 +80,8 @@ impl Checker {
         let waits = self.calls.values().any(|call| call.request.owner == owner && call.request.has_key(key));
         let mut ended = self.recently_ended_calls(key, sent_us).filter(|(of, _)| *of == owner);
         if self.is_fault_free_for(POSITION_RETENTION_US) && !had_lock && !waits && ended.next().is_none() {
-            let (owner_name, key) = (owner.escape_ascii(), key.escape_ascii());
+            let owner_name = owner.escape_ascii();
+            let key = key.escape_ascii();
             self.fail(format!("{owner_name} is said to wait for {key}, and does not"));
         }
     }
@@ -132,7 +135,8 @@ impl Checker {
     /// Checks the number of waiters reported by INFO.
     pub(super) fn check_waiter_count(&self, key: &[u8], sent_us: u64, waiters: &Reply) {
         let Reply::Integer(waiters) = waiters else { self.fail(format!("{waiters:?} is no number of waiters")) };
-        let (min, max) = (self.certain_waiters(key, sent_us).count(), self.max_waiters(key, sent_us));
+        let min = self.certain_waiters(key, sent_us).count();
+        let max = self.max_waiters(key, sent_us);
         if self.is_fault_free_for(POSITION_RETENTION_US) && !(min..=max).contains(&(*waiters as usize)) {
             self.fail(format!("{waiters} wait for {}, not {min} to {max}", key.escape_ascii()));
         }

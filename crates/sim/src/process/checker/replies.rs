@@ -94,7 +94,8 @@ impl Checker {
                 }
             }
             "nil" => {
-                let (keys, owner) = (&request.keys, &request.owner);
+                let keys = &request.keys;
+                let owner = &request.owner;
                 let is_blocking = |state: &KeyVersion| {
                     state.value.is_some() && (request.value.is_some() || !state.is_held_by(owner, None))
                 };
@@ -145,7 +146,8 @@ impl Checker {
                 hold.may_be_orphaned = true;
             }
         }
-        let (owner_name, key_name) = (owner.escape_ascii(), key.escape_ascii());
+        let owner_name = owner.escape_ascii();
+        let key_name = key.escape_ascii();
         match was_extended {
             true if !self.was_ever(key, sent_us, has_lease) => {
                 self.fail(format!(
@@ -199,7 +201,8 @@ impl Checker {
         let min = keys.iter().filter(|key| !self.was_ever(key, sent_us, |state| !is_owned(state))).count() as i64;
         self.counts.releases += u64::try_from(reply).unwrap_or(0);
         if !(min..=max).contains(&reply) {
-            let (owner_name, keys) = (owner.escape_ascii(), format_keys(keys));
+            let owner_name = owner.escape_ascii();
+            let keys = format_keys(keys);
             self.fail(format!("RELEASEALL of {keys:?} by {owner_name} is answered {reply}, not {min} to {max}"));
         }
     }
@@ -218,7 +221,8 @@ impl Checker {
         };
         let is_owned = |state: &KeyVersion| state.is_held_by(owner, fence);
         if !self.was_ever(key, sent_us, is_owned) || !self.was_ever(key, sent_us, is_match) {
-            let (history, owner_name) = (self.history_since(key, sent_us), owner.escape_ascii());
+            let history = self.history_since(key, sent_us);
+            let owner_name = owner.escape_ascii();
             self.fail(format!("{hold_id} is given {} by {owner_name} ({fence:?}): {history:?}", key.escape_ascii()));
         }
         self.on_hold_reported(key, hold_id, None, sent_us);
@@ -227,7 +231,8 @@ impl Checker {
     /// Checks a TRANSFER that returned nil: at some moment the sender did not hold the lock with that fence.
     pub fn check_transfer_refusal(&self, key: &[u8], (owner, fence): (&[u8], Option<u64>), sent_us: u64) {
         if !self.was_ever(key, sent_us, |state| !state.is_held_by(owner, fence)) {
-            let (owner_name, key) = (owner.escape_ascii(), key.escape_ascii());
+            let owner_name = owner.escape_ascii();
+            let key = key.escape_ascii();
             self.fail(format!("{owner_name} holds {key} ({fence:?}), and could not transfer it"));
         }
     }

@@ -162,7 +162,8 @@ impl Checker {
                 if let Some(lease) = self.missing_lease(lock, hold)
                     && self.is_protected(key, hold, lease, self.now_us)
                 {
-                    let (hold_id, key) = (&hold.hold_id, key.escape_ascii());
+                    let hold_id = &hold.hold_id;
+                    let key = key.escape_ascii();
                     self.fail(format!("the recovery is over, and {key} lacks the lease of {hold_id}: {lease:?}"));
                 }
             }
@@ -405,7 +406,8 @@ impl Checker {
         let longest_ms = longest_ms + delay_ms(run, change.at_us);
         self.enforces(Check::RestoredLease, false);
         if change.expires_at_ms.is_none_or(|until_ms| until_ms > longest_ms + slack_ms) {
-            let (key, until_ms) = (change.key.escape_ascii(), change.expires_at_ms);
+            let key = change.key.escape_ascii();
+            let until_ms = change.expires_at_ms;
             self.fail(format!("{hold_id} is restored to {key} until {until_ms:?}, and had it until {longest_ms}"));
         }
     }

@@ -31,7 +31,9 @@ impl Checker {
         let has_concurrent_update = self.waiter_updates.iter().filter(|other| overlaps(other)).count() > 1;
         let is_unambiguous =
             !has_concurrent_update && self.recently_ended_calls(key, *sent_us).all(|(of, _)| of != owner);
-        let (key, owner, sent_us) = (key.clone(), owner.clone(), *sent_us);
+        let key = key.clone();
+        let owner = owner.clone();
+        let sent_us = *sent_us;
         for call in self.calls.values_mut() {
             let is_target =
                 call.request.owner == owner && call.request.keys == [key.clone()] && call.request.value.is_none();

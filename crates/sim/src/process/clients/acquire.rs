@@ -143,7 +143,8 @@ impl Client {
             _ => &[],
         };
         let asked_ms = if renewal_option.is_empty() { lease_ms } else { ttl_ms.unwrap_or(0) };
-        let (ttl, wait) = (asked_ms.to_string(), wait_ms.to_string());
+        let ttl = asked_ms.to_string();
+        let wait = wait_ms.to_string();
         let priority = effective_level.to_string();
         let mut args: Vec<&[u8]> = match level {
             Some(_) if self.rng.u8(..4) == 0 => vec![b"LOCK.PRIORITY", &key, &owner, priority.as_bytes()],
@@ -188,7 +189,8 @@ impl Client {
 
     /// Sends ACQUIREALL for two or three keys, including `target_key` if it is given.
     pub(super) async fn acquire_all(&mut self, owner: Vec<u8>, target_key: Option<&[u8]>) {
-        let (mut keys, (ttl_ms, wait_ms)) = (self.world.plan.keys.clone(), self.pick_ttl_and_wait());
+        let mut keys = self.world.plan.keys.clone();
+        let (ttl_ms, wait_ms) = self.pick_ttl_and_wait();
         // Calls that target a short-lived state are rare. Without this, almost none of them would have `WAIT 0`.
         let wait_ms = if target_key.is_some() && ttl_ms.is_multiple_of(2) { 0 } else { wait_ms };
         self.rng.shuffle(&mut keys);
@@ -199,7 +201,9 @@ impl Client {
         self.rng.shuffle(&mut keys);
         // The strictest rule applies to all keys.
         let ttl_ms = keys.iter().fold(ttl_ms, |ttl_ms, key| self.world.plan.lease_ms(key, self.id, Some(ttl_ms)));
-        let (count, ttl, wait) = (keys.len().to_string(), ttl_ms.to_string(), wait_ms.to_string());
+        let count = keys.len().to_string();
+        let ttl = ttl_ms.to_string();
+        let wait = wait_ms.to_string();
         let mut args: Vec<&[u8]> = vec![b"LOCK.ACQUIREALL", count.as_bytes()];
         args.extend(keys.iter().map(Vec::as_slice));
         args.extend([&owner[..], b"TTL", ttl.as_bytes(), b"WAIT", wait.as_bytes()]);
@@ -224,9 +228,11 @@ impl Client {
 
     pub(super) async fn set_nx_once(&mut self, key: Vec<u8>) {
         let plan = &self.world.plan;
-        let (is_lock_key, ticket_ms) = (plan.is_lock_key(&key, self.id), plan.ticket_ms(&key, self.id));
+        let is_lock_key = plan.is_lock_key(&key, self.id);
+        let ticket_ms = plan.ticket_ms(&key, self.id);
         let (max_ms, default_ms) = plan.set_nx_lease_limits_ms(&key, self.id);
-        let (level, wait_ms) = (plan.default_level(&key, self.id), plan.set_nx_wait_ms(&key, self.id));
+        let level = plan.default_level(&key, self.id);
+        let wait_ms = plan.set_nx_wait_ms(&key, self.id);
         let (option, time, lease) = self.pick_expiry(is_lock_key, default_ms);
         let value = match self.pending_poll.take().filter(|(polled, _)| *polled == key) {
             Some((_, value)) => value,

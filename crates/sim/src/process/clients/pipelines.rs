@@ -118,8 +118,8 @@ impl Client {
     async fn pipeline_on_private_keys(&mut self) {
         let mut model = SequentialModel::default();
         self.value_count += 1;
-        let (prefix, keys) =
-            (format!("{PRIVATE_PREFIX}{}.{}", self.id, self.value_count), self.rng.usize(1..=model.keys.len()));
+        let prefix = format!("{PRIVATE_PREFIX}{}.{}", self.id, self.value_count);
+        let keys = self.rng.usize(1..=model.keys.len());
         let mut commands: Vec<_> = (0..self.rng.usize(2..=16))
             .map(|_| (self.rng.usize(..keys), PrivateCommand::random(&mut self.rng)))
             .collect();
@@ -152,7 +152,8 @@ impl Client {
     }
 
     async fn pipeline_on_shared_keys(&mut self) {
-        let (owner, sent_us) = (self.pick_owner(), self.world.net.unix_us());
+        let owner = self.pick_owner();
+        let sent_us = self.world.net.unix_us();
         let (lines, commands): (Vec<_>, Vec<_>) = (0..self.rng.usize(2..=6)).map(|_| self.pick_command(&owner)).unzip();
         let replies_to_read = self.send_pipeline(&lines).await;
         for (at, command) in commands.into_iter().enumerate() {
@@ -167,8 +168,11 @@ impl Client {
 
     /// Picks a random non-blocking command and registers it with the checker.
     fn pick_command(&mut self, owner: &[u8]) -> (String, PipelinedCommand) {
-        let (key, ttl_ms, world) = (self.pick_key(), self.rng.u64(200..900), self.world.clone());
-        let (name, owner_name) = (key.escape_ascii().to_string(), owner.escape_ascii());
+        let key = self.pick_key();
+        let ttl_ms = self.rng.u64(200..900);
+        let world = self.world.clone();
+        let name = key.escape_ascii().to_string();
+        let owner_name = owner.escape_ascii();
         let mut request =
             self.new_request(vec![key.clone()], owner.to_vec(), world.plan.default_level(&key, self.id), 0);
         // No rule caps a lease this short.

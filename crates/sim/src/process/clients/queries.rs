@@ -47,7 +47,8 @@ impl Client {
     pub(super) async fn send_random_query(&mut self) {
         let args: &[&[u8]] = match self.rng.u8(..8) {
             0..6 => {
-                let (key, owner) = (self.pick_key(), self.pick_any_owner());
+                let key = self.pick_key();
+                let owner = self.pick_any_owner();
                 return self.query_lock(key, owner).await;
             }
             6 => &[b"LOCK.GRAPH"],

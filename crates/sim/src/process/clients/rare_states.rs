@@ -21,15 +21,16 @@ impl Client {
     /// Waits until a key is in a rare state, then sends a random command for it.
     pub(super) async fn act_on_rare_state(&mut self) {
         let Some(TargetKey { key, claim }) = self.wait_for_rare_state().await else { return };
-        let (own_name, may_hold) = (self.pick_owner(), self.held.len() < 3);
+        let own_name = self.pick_owner();
+        let may_hold = self.held.len() < 3;
         let (target_owner, fence) = match claim {
             Some((owner, fence)) if self.rng.u8(..3) > 0 => (owner, fence),
             _ => (own_name.clone(), self.pick_stale_fence()),
         };
         // A client with its own owner name never acquires under another.
         let acquiring_owner = if self.world.plan.shared_owner_count > 0 { target_owner.clone() } else { own_name };
-        let (has_advanced_commands, has_forced_releases) =
-            (self.world.plan.has_advanced_commands, self.world.plan.has_forced_releases);
+        let has_advanced_commands = self.world.plan.has_advanced_commands;
+        let has_forced_releases = self.world.plan.has_forced_releases;
         match self.rng.u8(..31) {
             0..3 if may_hold => self.acquire(key, acquiring_owner).await,
             3 | 4 if may_hold => self.set_nx_once(key).await,
@@ -55,7 +56,8 @@ impl Client {
             4..7 => &[KeyState::Awaited],
             _ => &[KeyState::Value, KeyState::ValueAwaited],
         };
-        let (world, keys) = (self.world.clone(), &self.world.plan.keys);
+        let world = self.world.clone();
+        let keys = &self.world.plan.keys;
         let is_in_wanted_state = |checker: &Checker, key: &[u8]| wanted.contains(&checker.key_state(key, b""));
         let found = async {
             loop {
@@ -81,7 +83,8 @@ impl Client {
     }
 
     async fn extend_as(&mut self, key: &[u8], owner: &[u8], fence: Option<u64>) {
-        let (fence_text, sent_us) = (fence.unwrap_or(0).to_string(), self.world.net.unix_us());
+        let fence_text = fence.unwrap_or(0).to_string();
+        let sent_us = self.world.net.unix_us();
         let lease_ms = self.world.plan.lease_ms(key, self.id, Some(1600));
         let ttl = lease_ms.to_string();
         let mut args: Vec<&[u8]> = vec![b"LOCK.EXTEND", key, owner, ttl.as_bytes()];
@@ -95,7 +98,8 @@ impl Client {
     }
 
     async fn release_as(&mut self, key: &[u8], owner: &[u8], fence: Option<u64>) {
-        let (fence_text, sent_us) = (fence.unwrap_or(0).to_string(), self.world.net.unix_us());
+        let fence_text = fence.unwrap_or(0).to_string();
+        let sent_us = self.world.net.unix_us();
         let mut args: Vec<&[u8]> = vec![b"LOCK.RELEASE", key, owner];
         let intent = match fence {
             Some(fence) => {
@@ -122,7 +126,8 @@ impl Client {
             return;
         }
         let intent = self.world.checker(|checker| checker.add_release_intent(key, from, None));
-        let (lease_ms, sent_us) = (self.world.plan.lease_ms(key, self.id, Some(1500)), self.world.net.unix_us());
+        let lease_ms = self.world.plan.lease_ms(key, self.id, Some(1500));
+        let sent_us = self.world.net.unix_us();
         let ttl = lease_ms.to_string();
         let args: [&[u8]; 6] = [b"LOCK.TRANSFER", key, from, &to, b"TTL", ttl.as_bytes()];
         let reply = self.call_with_coverage(key, from, &args).await;
@@ -130,7 +135,9 @@ impl Client {
     }
 
     async fn write_guarded_as(&mut self, key: &[u8], owner: &[u8], fence: u64) {
-        let (text, data, sent_us) = (fence.to_string(), [b"data:", key].concat(), self.world.net.unix_us());
+        let text = fence.to_string();
+        let data = [b"data:", key].concat();
+        let sent_us = self.world.net.unix_us();
         let args: [&[u8]; 6] = [b"LOCK.GUARD", key, text.as_bytes(), b"SET", &data, text.as_bytes()];
         if let Some(Reply::Error(line)) = self.call_with_coverage(key, owner, &args).await
             && line.starts_with("FENCED")

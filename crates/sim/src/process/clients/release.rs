@@ -100,7 +100,8 @@ impl Client {
         for (key, fence) in &released_holds {
             self.record_past_hold(key, &owner, *fence);
         }
-        let (sent_us, count) = (self.world.net.unix_us(), keys.len().to_string());
+        let sent_us = self.world.net.unix_us();
+        let count = keys.len().to_string();
         let mut args: Vec<&[u8]> = vec![b"LOCK.RELEASEALL", count.as_bytes()];
         args.extend(keys.iter().map(Vec::as_slice));
         args.push(&owner);
@@ -133,13 +134,15 @@ impl Client {
 
     pub(super) async fn extend_random_hold(&mut self) {
         let at = self.rng.usize(..self.held.len());
-        let (key, hold_id) = (self.held[at].key.clone(), self.held[at].hold_id.clone());
+        let key = self.held[at].key.clone();
+        let hold_id = self.held[at].hold_id.clone();
         let HoldId::Fenced(owner, fence) = hold_id else { return };
         // The new lease may be longer or shorter, and may race with renewals.
         let ttl_ms = if self.rng.bool() { self.rng.u64(200..3000) } else { self.rng.u64(3000..12_000) };
         let lease_ms = self.world.plan.lease_ms(&key, self.id, Some(ttl_ms));
         let ttl = lease_ms.to_string();
-        let (fence_text, named_fence) = (fence.to_string(), self.rng.bool().then_some(fence));
+        let fence_text = fence.to_string();
+        let named_fence = self.rng.bool().then_some(fence);
         let mut args: Vec<&[u8]> = vec![b"LOCK.EXTEND", &key, &owner, ttl.as_bytes()];
         if named_fence.is_some() {
             args.extend([&b"FENCE"[..], fence_text.as_bytes()]);
@@ -163,7 +166,8 @@ impl Client {
         }) else {
             return;
         };
-        let (fence_text, sent_us) = (fence.to_string(), self.world.net.unix_us());
+        let fence_text = fence.to_string();
+        let sent_us = self.world.net.unix_us();
         let fenced = [&b"FENCE"[..], fence_text.as_bytes()];
         match self.rng.u8(..3) {
             0 => {
@@ -198,9 +202,11 @@ impl Client {
     /// Writes the fence to the lock's data key through `LOCK.GUARD`.
     pub(super) async fn write_guarded(&mut self) {
         let at = self.rng.usize(..self.held.len());
-        let (key, hold_id) = (self.held[at].key.clone(), self.held[at].hold_id.clone());
+        let key = self.held[at].key.clone();
+        let hold_id = self.held[at].hold_id.clone();
         let HoldId::Fenced(owner, fence) = &hold_id else { return };
-        let (fence, data) = (fence.to_string(), [b"data:", &key[..]].concat());
+        let fence = fence.to_string();
+        let data = [b"data:", &key[..]].concat();
         let args: [&[u8]; 6] = [b"LOCK.GUARD", &key, fence.as_bytes(), b"SET", &data, fence.as_bytes()];
         let sent_us = self.world.net.unix_us();
         match self.call_with_coverage(&key, owner, &args).await {
@@ -217,7 +223,8 @@ impl Client {
 
     pub(super) async fn transfer_random_hold(&mut self) {
         let at = self.rng.usize(..self.held.len());
-        let (key, hold_id) = (self.held[at].key.clone(), self.held[at].hold_id.clone());
+        let key = self.held[at].key.clone();
+        let hold_id = self.held[at].hold_id.clone();
         let HoldId::Fenced(from, _) = hold_id else { return };
         let to = format!("p{}", self.rng.usize(..self.world.plan.client_count)).into_bytes();
         if self.held[at].is_ephemeral || from == to {

@@ -60,7 +60,8 @@ impl Client {
         let mut nodes = self.run.running_nodes();
         nodes.retain(|node_index| Some(*node_index) != self.run.idle_node.get());
         let node_index = self.rng.choice(nodes)?;
-        let (mut connection, at_call) = (self.run.connect(node_index)?, self.run.witnesses_of(node_index));
+        let mut connection = self.run.connect(node_index)?;
+        let at_call = self.run.witnesses_of(node_index);
         let words: Vec<&str> = command.split_whitespace().collect();
         let reply = tokio::time::timeout(REPLY_TIMEOUT, connection.call(&words)).await.ok().flatten();
         self.run.trace(|| format!("node {node_index}, sent at {sent_us}: {command} => {reply:?}"));
@@ -77,8 +78,8 @@ impl Client {
     }
 
     fn acknowledge_for(&self, owner: &str, hold: Hold) {
-        let (hold, faults) =
-            (Hold { witnesses: self.witnesses, ..hold }, (!self.run.is_strict).then(|| self.run.fault_counts()));
+        let hold = Hold { witnesses: self.witnesses, ..hold };
+        let faults = (!self.run.is_strict).then(|| self.run.fault_counts());
         for key in &self.keys {
             let outcome =
                 self.run.holds.borrow_mut().acknowledge((key, owner), hold, self.run.now_us(), faults.as_ref());
@@ -111,7 +112,8 @@ impl Client {
 
     /// Makes a `SET NX` lock without an expiry, or with a long one, a `LOCK.*` hold. Returns `None` if the client holds nothing.
     async fn convert_library_lock(&mut self) -> Option<Hold> {
-        let (key, token) = (self.keys[0].clone(), self.token());
+        let key = self.keys[0].clone();
+        let token = self.token();
         let ttl_ms = self.rng.bool().then(|| self.draw_long_ttl_ms());
         let asked_us = self.run.now_us();
         let until_us = ttl_ms.map_or(u64::MAX, |ttl_ms| asked_us + ttl_ms * 1000);
@@ -138,7 +140,8 @@ impl Client {
                 self.keys.extend(self.run.upstream.keys("b").take(1));
             }
         }
-        let (keys, owner) = (self.keys.join(" "), self.owner());
+        let keys = self.keys.join(" ");
+        let owner = self.owner();
         match () {
             () if self.keys.len() > 1 => (format!("LOCK.ACQUIREALL 2 {keys} {owner}"), 1),
             () if keys.contains("counted") => {
@@ -150,7 +153,8 @@ impl Client {
     }
 
     async fn take_and_hold(&mut self) {
-        let ((acquire, limit), ttl_ms) = (self.draw_acquire(), self.draw_ttl_ms());
+        let (acquire, limit) = self.draw_acquire();
+        let ttl_ms = self.draw_ttl_ms();
         let wait = if self.rng.bool() { format!("WAIT {}", self.rng.u64(1..3000)) } else { String::new() };
         let asked_us = self.run.now_us();
         let mut hold = Hold { limit, asked_us, until_us: asked_us + ttl_ms * 1000, witnesses: self.witnesses };
@@ -231,7 +235,8 @@ impl Client {
 
     async fn extend(&mut self, hold: &mut Hold) -> bool {
         let ttl_ms = self.draw_ttl_ms();
-        let (earlier_until_us, until_us) = (hold.until_us, self.run.now_us() + ttl_ms * 1000);
+        let earlier_until_us = hold.until_us;
+        let until_us = self.run.now_us() + ttl_ms * 1000;
         self.limit_holds(until_us);
         let reply = self.call(&format!("LOCK.EXTEND {} {} {ttl_ms}", self.keys[0], self.owner())).await;
         // A holder stops working when its lease ends, and does not wait for a late reply.
@@ -244,7 +249,8 @@ impl Client {
     }
 
     async fn transfer(&mut self, hold: &mut Hold) -> bool {
-        let (from, ttl_ms) = (self.owner(), self.draw_ttl_ms());
+        let from = self.owner();
+        let ttl_ms = self.draw_ttl_ms();
         self.limit_holds(0);
         self.name_count += 1;
         hold.until_us = self.run.now_us() + ttl_ms * 1000;

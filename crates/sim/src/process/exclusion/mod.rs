@@ -153,7 +153,8 @@ async fn run_scenario(
         idle_node,
         partition_until_us,
     });
-    let (ticking, mut tick_rng) = (run.clone(), rng.fork());
+    let ticking = run.clone();
+    let mut tick_rng = rng.fork();
     let ticks = world.tasks.spawn_local(async move {
         while !ticking.world.is_finished() {
             ms(TICK_MS).await;
@@ -196,7 +197,8 @@ async fn random_scenario(run: &Rc<Run>, rng: &mut Rng) {
 async fn run(world: Rc<World>, topology: Topology, is_strict: bool) -> Totals {
     let run = run_scenario(world, topology, is_strict, random_scenario).await;
     let holds = run.holds.borrow();
-    let (guarded_runs, runs_with_second_holder) = ((run.guarded_calls.get() > 0).into(), holds.has_had_conflict.into());
+    let guarded_runs = (run.guarded_calls.get() > 0).into();
+    let runs_with_second_holder = holds.has_had_conflict.into();
     Totals { grants: holds.grant_count, endless_holds: holds.endless_count, guarded_runs, runs_with_second_holder }
 }
 

@@ -154,7 +154,8 @@ impl Run {
 
     /// The fault counts of `node_index` and of the nodes that are in touch with it.
     pub fn witnesses_of(&self, node_index: usize) -> [Option<u64>; NODES_MAX] {
-        let (nodes, processes) = (self.nodes.borrow(), self.world.processes.borrow());
+        let nodes = self.nodes.borrow();
+        let processes = self.world.processes.borrow();
         let knows = |one: usize, other: usize| {
             let worker = processes.get(one).and_then(|process| process.as_ref()?.worker());
             worker.is_some_and(|worker| worker.lock_service().membership().is_live_peer(&nodes[other].id))

@@ -22,7 +22,8 @@ impl Run {
     /// Any faults of nodes, around a failure of a master.
     pub async fn inject_double_failures(&self, rng: &mut Rng) {
         for _ in 0..FAULTS_PER_RUN {
-            let (mut node_rng, failure_at_ms) = (rng.fork(), rng.u64(..8000));
+            let mut node_rng = rng.fork();
+            let failure_at_ms = rng.u64(..8000);
             let of_servers = async {
                 ms(failure_at_ms.saturating_sub(2000)).await;
                 self.fail_master(failure_at_ms.min(2000), rng).await;
@@ -51,7 +52,8 @@ impl Run {
         for _ in 0..FAULTS_PER_RUN {
             self.operate(rng).await;
             self.await_grants(UNGUARDED_TIMEOUT).await;
-            let (running, lag_ms) = (self.running_nodes(), rng.u64(..1500));
+            let running = self.running_nodes();
+            let lag_ms = rng.u64(..1500);
             // By default, a node may fail with the master if it is idle, or the only one. Then it is replaced.
             let doomed = match self.idle_node.get() {
                 _ if self.is_strict || rng.bool() => None,

@@ -232,7 +232,8 @@ impl Run {
     /// A slot may move before the failure, during it, or after it: before the recovery, or during a guard.
     async fn fail_shard(&self, cluster: &Cluster, failure: Failure, lag_ms: u64, rng: &mut Rng) {
         let slot = SLOTS[rng.usize(..SLOTS.len())];
-        let (before, is_moved_afterwards) = (rng.u8(..10), rng.u8(..3) == 0);
+        let before = rng.u8(..10);
+        let is_moved_afterwards = rng.u8(..3) == 0;
         // Under `failover.strict`, a failure within seconds of a slot's move may cause a guard.
         self.may_have_guard.update(|may| may || (self.is_strict && (before <= 2 || is_moved_afterwards)));
         match before {
@@ -299,7 +300,8 @@ impl Run {
     /// Returns the shard that imports the slot.
     async fn begin_move(&self, cluster: &Cluster, slot: usize, rng: &mut Rng) -> usize {
         let shard = (cluster.shard_of(slot) + rng.usize(1..SHARDS.end)) % SHARDS.end;
-        let (source, target) = (cluster.master(cluster.shard_of(slot)), cluster.master(shard));
+        let source = cluster.master(cluster.shard_of(slot));
+        let target = cluster.master(shard);
         self.trace(|| format!("---- slot {slot} moves from server {source} to {target}"));
         migrate_keys(cluster, slot, shard, rng).await;
         shard
@@ -316,7 +318,8 @@ impl Run {
 }
 
 async fn migrate_keys(cluster: &Cluster, slot: usize, shard: usize, rng: &mut Rng) {
-    let (source, target) = (cluster.master(cluster.shard_of(slot)), cluster.master(shard));
+    let source = cluster.master(cluster.shard_of(slot));
+    let target = cluster.master(shard);
     cluster.set_open(target, slot, Some(OpenSlot::Importing(source)));
     cluster.set_open(source, slot, Some(OpenSlot::Migrating(target)));
     while let Some(key) = rng.choice(cluster.keys(source, slot)) {

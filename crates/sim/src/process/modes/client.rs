@@ -60,7 +60,9 @@ pub async fn run(world: Rc<World>, history: Rc<RefCell<History>>, id: usize, see
         }
         let Some((node_index, connection)) = world.connect_to_random_node_index(&mut rng) else { continue };
         let run = world.checker(|checker| checker.availability.run_of(node_index));
-        let (world, history, owner) = (world.clone(), history.clone(), format!("c{id}.{number}"));
+        let world = world.clone();
+        let history = history.clone();
+        let owner = format!("c{id}.{number}");
         let mut session = Session {
             world,
             history,
@@ -116,7 +118,8 @@ impl Session {
         if self.world.plan.has_async_calls && self.rng.u8(..3) == 0 {
             return self.run_tasks().await;
         }
-        let (first, takes_both) = (self.rng.usize(..KEY_COUNT), self.rng.u8(..3) == 0 || self.seeks_deadlocks());
+        let first = self.rng.usize(..KEY_COUNT);
+        let takes_both = self.rng.u8(..3) == 0 || self.seeks_deadlocks();
         let mut holds = Vec::from_iter(self.acquire(first, takes_both).await?);
         if takes_both && !holds.is_empty() {
             ms(self.rng.u64(..300)).await;
@@ -179,7 +182,9 @@ impl Session {
         let binding = self.rng.choice(["", "", "", "", "KEEPALIVE", "EPHEMERAL"])?;
         let index =
             self.history.borrow_mut().begin_call(Call::new((key, owner), mode, level, wait_ms, (self.run, sent_us)));
-        let (name, level, options) = (key_name(key), LEVELS[usize::from(level)], mode_options(mode));
+        let name = key_name(key);
+        let level = LEVELS[usize::from(level)];
+        let options = mode_options(mode);
         let line =
             format!("LOCK.ACQUIRE {name} {owner} TTL {ttl_ms} WAIT {wait_ms} PRIORITY {level} {options} {binding}");
         Some(Request { index, line, ttl_ms, binding, asked_us: sent_us })
@@ -233,7 +238,8 @@ impl Session {
     /// Sends a command that lets the hold last for `ttl_ms`, and returns its reply unless the hold has ended.
     async fn change_lease(&mut self, index: usize, ttl_ms: u64, line: String) -> Option<(u64, Lease)> {
         self.choose_node();
-        let (before, sent_us) = (self.hold(index).lease, self.now_us());
+        let before = self.hold(index).lease;
+        let sent_us = self.now_us();
         let until_us = (sent_us + ttl_ms * 1000).saturating_sub(ROUNDING_US);
         self.history.borrow_mut().holds[index].lease.until_us = before.until_us.min(until_us);
         let number = match self.send(line).await? {
@@ -251,7 +257,8 @@ impl Session {
 
     /// Extends, repeats or downgrades.
     async fn renew(&mut self, index: usize) -> Option<()> {
-        let (Hold { key, owner, mode, fence, lease, .. }, ttl_ms) = (self.hold(index), self.rng.choice([400, 2500])?);
+        let Hold { key, owner, mode, fence, lease, .. } = self.hold(index);
+        let ttl_ms = self.rng.choice([400, 2500])?;
         let name = key_name(key);
         // A repeat after the end of the hold would be a new request.
         let may_repeat = lease.until_us > self.now_us() + self.history.borrow().propagation_us();
@@ -262,7 +269,8 @@ impl Session {
             (format!("LOCK.EXTEND {name} {owner} {ttl_ms} FENCE {fence}"), None)
         };
         if let Some(mode) = mode.filter(|mode| *mode != self.hold(index).mode) {
-            let (now_us, hold) = (self.now_us(), &mut self.history.borrow_mut().holds[index]);
+            let now_us = self.now_us();
+            let hold = &mut self.history.borrow_mut().holds[index];
             (hold.mode, hold.downgrade_sent_us) = (mode, Some(now_us));
         }
         let (number, lease) = self.change_lease(index, ttl_ms, line).await?;
@@ -282,15 +290,18 @@ impl Session {
     /// Releases, transfers or abandons.
     async fn end_hold(&mut self, index: usize) -> Option<()> {
         let hold @ Hold { key, fence, .. } = self.hold(index);
-        let (name, owner) = (key_name(key), &hold.owner);
+        let name = key_name(key);
+        let owner = &hold.owner;
         match self.rng.u8(..if self.seeks_deadlocks() { 40 } else { 12 }) {
             0 => None,
             1 => {
                 let heir = format!("{owner}>{fence}");
                 let line = format!("LOCK.TRANSFER {name} {owner} {heir} TTL 500 FENCE {fence}");
                 let (fence, lease) = self.change_lease(index, 0, line).await?;
-                let (lease, reported_us) = (Lease { until_us: lease.until_us + 500_000, ..lease }, self.now_us());
-                let (asked_us, ends_by_us) = (lease.sent_us, reported_us + 600_000);
+                let lease = Lease { until_us: lease.until_us + 500_000, ..lease };
+                let reported_us = self.now_us();
+                let asked_us = lease.sent_us;
+                let ends_by_us = reported_us + 600_000;
                 let hold =
                     Hold { owner: heir, fence, asked_us, reported_us, lease, ends_by_us, bound_to: None, ..hold };
                 self.history.borrow_mut().add_hold(hold);

@@ -19,7 +19,8 @@ enum Edges {
 impl History {
     /// The owners that `call` waits for.
     fn blockers(&self, call: &Call, edges: Edges) -> Vec<&str> {
-        let (now_us, margin_us) = (self.now_us(), self.propagation_us());
+        let now_us = self.now_us();
+        let margin_us = self.propagation_us();
         if call.mode.limit().is_some() {
             return Vec::new();
         }
@@ -44,7 +45,8 @@ impl History {
 
     fn calls_in_cycles(&self, edges: Edges) -> Vec<usize> {
         let is_in_cycle = |start: &Call| {
-            let (mut seen, mut open) = (BTreeSet::new(), self.blockers(start, edges));
+            let mut seen = BTreeSet::new();
+            let mut open = self.blockers(start, edges);
             while let Some(owner) = open.pop() {
                 if seen.insert(owner) {
                     let calls = self.waiting_calls().filter(|(_, call)| call.owner == owner);
@@ -79,7 +81,8 @@ impl History {
     }
 
     pub fn check_no_lasting_cycle(&mut self) {
-        let (in_cycles, now_us) = (self.calls_in_cycles(Edges::Certain), self.now_us());
+        let in_cycles = self.calls_in_cycles(Edges::Certain);
+        let now_us = self.now_us();
         let max_us = CYCLE_MAX_US + 2 * self.propagation_us() + self.checker(Checker::lock_count_max_us);
         for index in self.waiting_calls().map(|(index, _)| index).collect::<Vec<_>>() {
             let is_enforced = in_cycles.contains(&index)

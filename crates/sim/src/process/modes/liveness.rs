@@ -37,7 +37,8 @@ impl History {
     }
 
     fn check_room_is_used(&mut self, key: usize, holds: &[UpstreamHold]) {
-        let (now_us, used) = (self.now_us(), holds.iter().map(|hold| hold.mode.permits()).sum::<u64>());
+        let now_us = self.now_us();
+        let used = holds.iter().map(|hold| hold.mode.permits()).sum::<u64>();
         let fits = |call: &Call| {
             !holds.iter().any(|hold| excludes(hold.mode, call.mode))
                 && (call.mode.limit().is_none() || used + call.mode.permits() <= LIMIT)

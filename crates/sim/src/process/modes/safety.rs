@@ -67,7 +67,8 @@ impl History {
 
     /// Checks that a lease that has just been acknowledged fits beside the others.
     fn check_capacity(&mut self, index: usize) {
-        let (hold, now_us) = (self.holds[index].clone(), self.now_us());
+        let hold = self.holds[index].clone();
+        let now_us = self.now_us();
         let is_live = |other: &Hold| other.key == hold.key && other.lease.until_us > now_us;
         if !is_live(&hold) {
             return;

@@ -130,7 +130,9 @@ impl Draw<'_> {
     }
 
     fn take_string(&mut self) -> Call {
-        let (key, token, lease_ms) = (self.key, &self.new_token(), &self.lease_ms());
+        let key = self.key;
+        let token = &self.new_token();
+        let lease_ms = &self.lease_ms();
         let take = |words: &[&str]| Call::new(Intent::Take, words);
         match self.rng.u8(..12) {
             0..4 => take(&["SET", key, token, "NX", "PX", lease_ms]),
@@ -145,7 +147,9 @@ impl Draw<'_> {
     }
 
     fn renew_or_release_string(&mut self) -> Call {
-        let (key, token, lease_ms) = (self.key, &self.held_token(), &self.lease_ms());
+        let key = self.key;
+        let token = &self.held_token();
+        let lease_ms = &self.lease_ms();
         match self.rng.u8(..10) {
             0..2 => Call::new(Intent::Other, &["EVAL", RENEW_STRING, "1", key, token, lease_ms]),
             2..5 => self.expire_or_delete(),
@@ -154,7 +158,8 @@ impl Draw<'_> {
     }
 
     fn expire_or_delete(&mut self) -> Call {
-        let (key, lease_ms) = (self.key, &self.lease_ms());
+        let key = self.key;
+        let lease_ms = &self.lease_ms();
         match self.rng.u8(..3) {
             0 => Call::new(Intent::Other, &["EXPIRE", key, "20"]),
             1 => Call::new(Intent::Other, &["PEXPIRE", key, lease_ms]),
@@ -163,7 +168,9 @@ impl Draw<'_> {
     }
 
     fn overwrite_string(&mut self) -> Call {
-        let (key, token, lease_ms) = (self.key, &self.new_token(), &self.lease_ms());
+        let key = self.key;
+        let token = &self.new_token();
+        let lease_ms = &self.lease_ms();
         let write = |words: &[&str]| Call::new(Intent::Other, words);
         match self.rng.u8(..12) {
             0..2 => write(&["SET", key, &self.held_token(), "XX", "PX", lease_ms]),
@@ -185,7 +192,8 @@ impl Draw<'_> {
 
     fn collection_call(&mut self, is_hash: bool, takes: bool) -> Call {
         let token = &if takes { self.new_token() } else { self.held_token() };
-        let (key, lease_ms) = (self.key, &self.lease_ms());
+        let key = self.key;
+        let lease_ms = &self.lease_ms();
         let [take_script, release_script, remove] =
             if is_hash { [TAKE_HASH, RELEASE_HASH, "HDEL"] } else { [TAKE_MEMBER, RELEASE_MEMBER, "ZREM"] };
         match self.rng.u8(..10) {
@@ -201,7 +209,9 @@ impl Draw<'_> {
     }
 
     fn native_call(&mut self, takes: bool) -> Call {
-        let (key, holder, lease_ms) = (self.key, &self.held_token(), &self.lease_ms());
+        let key = self.key;
+        let holder = &self.held_token();
+        let lease_ms = &self.lease_ms();
         let owner = OWNERS[self.rng.usize(..OWNERS.len())];
         match self.rng.u8(..8) {
             _ if takes => Call::new(Intent::Take, &["LOCK.ACQUIRE", key, owner, "TTL", lease_ms]),

@@ -51,7 +51,8 @@ impl<'a> Faults<'a> {
 
     /// Replaces the master once or twice, perhaps after or while a node is replaced, and waits for the recovery.
     pub async fn fail_over(&mut self) {
-        let (run, node_index) = (self.run, self.rng.usize(..self.run.node_count));
+        let run = self.run;
+        let node_index = self.rng.usize(..self.run.node_count);
         ms(self.rng.u64(..1500)).await;
         let stale = self.snapshot();
         self.backup.get_or_insert_with(|| stale.clone());
@@ -69,7 +70,8 @@ impl<'a> Faults<'a> {
             run.start_node(node_index, self.rng.bool());
             ms(self.rng.u64(..1500)).await;
         }
-        let (start_ms, keeps_id) = (self.rng.u64(..1000), self.rng.bool());
+        let start_ms = self.rng.u64(..1000);
+        let keeps_id = self.rng.bool();
         let start_meanwhile = async {
             if operation == 1 {
                 ms(start_ms).await;
@@ -135,7 +137,8 @@ impl<'a> Faults<'a> {
     }
 
     async fn replace_master(&mut self, stale: Snapshot) {
-        let (run, replacement) = (self.run, self.draw_replacement());
+        let run = self.run;
+        let replacement = self.draw_replacement();
         let net = &run.world.net;
         run.trace(|| format!("---- the master is replaced: {replacement:?}"));
         run.world.checker(|checker| checker.on_failover_begun(false));

@@ -42,7 +42,8 @@ pub fn all_keys() -> Vec<Key> {
 pub fn keys_in_slots(slots: &[usize], rng: &mut Rng) -> Vec<Key> {
     let mut keys = Vec::new();
     for slot in slots {
-        let (mut drawn, guard) = (KEYS, keys.len());
+        let mut drawn = KEYS;
+        let guard = keys.len();
         rng.shuffle(&mut drawn[1..]);
         let key = |(name, kind): &(&str, KeyKind)| Key { name: key_name(name, Some(*slot)), kind: *kind, guard };
         keys.extend(drawn[..KEYS_PER_SLOT].iter().map(key));

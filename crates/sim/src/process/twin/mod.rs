@@ -182,7 +182,8 @@ impl Run {
     fn record_write(&self, key: usize, write: Write, compare: impl FnOnce(u64) -> Result<(), String>) {
         let is_recovery = is_recovery(&write);
         self.trace(|| {
-            let (at_us, writer) = (write.at_us % 1_000_000_000, if is_recovery { "recovery" } else { "client" });
+            let at_us = write.at_us % 1_000_000_000;
+            let writer = if is_recovery { "recovery" } else { "client" };
             let after = describe(write.after.as_ref());
             format!("{} -> {after} at {at_us} by a {writer} of node {:?}", self.keys[key].name, write.node_index)
         });
@@ -192,7 +193,8 @@ impl Run {
             return self.histories.borrow_mut()[key].restore(write.after);
         }
         // A call that is repeated after a recovery has not counted on what its first attempt found.
-        let (difference, call) = (compare(write.at_us).err(), write.node_index.map(|node_index| (node_index, key)));
+        let difference = compare(write.at_us).err();
+        let call = write.node_index.map(|node_index| (node_index, key));
         if let Some(call) = call.filter(|call| self.restored_calls.borrow_mut().remove(call) || difference.is_some()) {
             self.in_flight.borrow_mut().entry(call).and_modify(|found| *found = difference);
         }
@@ -286,7 +288,8 @@ impl Run {
             return Call::flush_other_database();
         }
         self.follow_master();
-        let (histories, now_us) = (self.histories.borrow(), self.world.net.unix_us());
+        let histories = self.histories.borrow();
+        let now_us = self.world.net.unix_us();
         let Key { name, kind, guard } = &self.keys[key];
         let guard = (&self.keys[*guard].name[..], histories[*guard].current(now_us));
         Draw { rng, key: name, current: histories[key].current(now_us), guard }.call(*kind)
@@ -371,7 +374,8 @@ async fn run(world: Rc<World>) -> Verdicts {
     run.await_recovery().await;
     let mut tasks: Vec<_> =
         (0..rng.usize(2..6)).map(|_| world.tasks.spawn_local(run.clone().run_client(rng.u64(..)))).collect();
-    let (faulty, seed) = (run.clone(), rng.u64(..));
+    let faulty = run.clone();
+    let seed = rng.u64(..);
     tasks.push(world.tasks.spawn_local(async move {
         let mut faults = Faults::new(&faulty, seed);
         for _ in 0..FAILOVERS_PER_RUN {

@@ -54,7 +54,8 @@ impl Cluster {
             first_member(myself).master.into_iter().for_each(|master| servers.follow(myself, master));
         }
         servers.replicate();
-        let (masters, epoch) = (RefCell::new(masters), Cell::new(SPARE_SHARD as u64));
+        let masters = RefCell::new(masters);
+        let epoch = Cell::new(SPARE_SHARD as u64);
         let cluster =
             Cluster { servers, flavor, masters, moved_slots: RefCell::default(), epoch, gossip: RefCell::default() };
         cluster.connect_bus();
@@ -91,9 +92,11 @@ impl Cluster {
 
     /// A master that hears of a newer one in its shard follows it. One that loses a slot to another shard deletes the slot's keys.
     fn deliver(&self, sender: ServerIndex, receiver: ServerIndex) {
-        let (news, before) = (self.view(sender, |view| view.clone()), self.view(receiver, |view| view.clone()));
+        let news = self.view(sender, |view| view.clone());
+        let before = self.view(receiver, |view| view.clone());
         self.view(receiver, |view| view.hear(&news));
-        let (theirs, own) = (news.members[&sender], before.members[&receiver]);
+        let theirs = news.members[&sender];
+        let own = before.members[&receiver];
         if theirs.shard != own.shard {
             let moved: Vec<usize> = self.moved_slots.borrow().keys().copied().collect();
             for slot in moved.into_iter().filter(|slot| before.owner(*slot) == receiver) {

@@ -27,7 +27,8 @@ pub struct Sentinels {
 
 impl Sentinels {
     pub fn new(net: Rc<Network>) -> Sentinels {
-        let (servers, master) = (Servers::new(net, DATA_SERVERS), DATA_SERVERS.start);
+        let servers = Servers::new(net, DATA_SERVERS);
+        let master = DATA_SERVERS.start;
         DATA_SERVERS.skip(1).for_each(|replica| servers.follow(replica, master));
         servers.replicate();
         for myself in SENTINELS {

@@ -39,7 +39,8 @@ pub(super) fn broadcast_command<'a>(
 ) -> BoxedResult<'a, Vec<u8>> {
     Box::pin(async move {
         let mut guards = quorum.shared.key_mutexes.lock_all(keys).await?;
-        let (total, only_deletes) = (quorum.masters.count(), is_delete_command(command));
+        let total = quorum.masters.count();
+        let only_deletes = is_delete_command(command);
         // A lock is free once some masters have run its delete. On the others, that can arrive after the next holder's value.
         let conditional = conditional_delete_request(command, keys, &plan.held_digests);
         // While a master may have lost a lock, a value on a minority can be what is left of it.
@@ -81,7 +82,8 @@ pub(super) fn broadcast_command<'a>(
         guards.iter_mut().for_each(|guard| guard.state().last_written_value = None);
         match (&outcome, guards.first_mut()) {
             (Some(outcome), Some(guard)) if !only_deletes && keys.len() == 1 => {
-                let (key, differs) = (guard.key.clone(), replies.iter().any(|reply| reply != outcome));
+                let key = guard.key.clone();
+                let differs = replies.iter().any(|reply| reply != outcome);
                 let outcome = outcome.clone();
                 quorum.repair_if_inconsistent((key, tokens), pending, move |reply| reply == outcome, differs);
             }
@@ -102,7 +104,9 @@ pub(super) fn broadcast_command<'a>(
 
 /// Tells the nodes that the master at `index` lists as waiting that the command may have freed `key`. Runs in the background.
 fn notify_waiting_nodes(quorum: &QuorumCaller, index: usize, key: &LockKey) {
-    let (master, shared, key) = (quorum.masters.callers[index].clone(), quorum.shared.clone(), key.clone());
+    let master = quorum.masters.callers[index].clone();
+    let shared = quorum.shared.clone();
+    let key = key.clone();
     tokio::task::spawn_local(async move {
         let reply = send(&master, &[b"GET", &turn_key(&key)]).await;
         if let Some(Reply::Text(registrations)) = reply.ok().and_then(|raw| Reply::parse(&raw)) {
@@ -125,7 +129,8 @@ fn is_delete_command(command: &[u8]) -> bool {
 
 /// Returns the reply on which a majority of the `total` masters agrees, or `None` if `replies` has no such majority.
 fn majority_reply(replies: &[Vec<u8>], total: usize, is_delete: bool) -> Option<Vec<u8>> {
-    let (majority, silent) = (total / 2 + 1, if is_delete { total - replies.len() } else { 0 });
+    let majority = total / 2 + 1;
+    let silent = if is_delete { total - replies.len() } else { 0 };
     if replies.len() < majority {
         return None;
     }

@@ -79,7 +79,8 @@ impl fmt::Display for VoteEligibility {
 impl QuorumRouter<'_> {
     pub fn check_vote_eligibility(&self, db: Db) -> LocalBoxFuture<'_, Vec<VoteEligibility>> {
         Box::pin(async move {
-            let (key, QuorumCaller { shared, masters }) = (LockKey::new(db, VOTE_PROBE_KEY), &self.as_service_user);
+            let key = LockKey::new(db, VOTE_PROBE_KEY);
+            let QuorumCaller { shared, masters } = &self.as_service_user;
             let (votes, _) = self.probe_vote_eligibility(&self.as_service_user, &key).await;
             let new_runs: Vec<_> = votes.iter().map(VoteEligibility::run_id_if_new_master).collect();
             if new_runs.iter().all(Option::is_some)

@@ -28,7 +28,8 @@ impl KeyPlacementHistory {
     }
 
     pub fn set_is_data_key(&self, key: &LockKey, is_data: bool) {
-        let (mut data, hash) = (self.data_keys.lock(), self.hash(key, b""));
+        let mut data = self.data_keys.lock();
+        let hash = self.hash(key, b"");
         if is_data { data.insert(hash) } else { data.remove(hash) }
     }
 
@@ -71,7 +72,8 @@ mod tests {
 
     #[test]
     fn the_oldest_generation_is_dropped() {
-        let (mut hashes, size) = (RecentHashes::default(), MAX_HASHES_PER_GENERATION as u64);
+        let mut hashes = RecentHashes::default();
+        let size = MAX_HASHES_PER_GENERATION as u64;
         (0..=2 * size).for_each(|hash| hashes.insert(hash));
         assert!(!hashes.contains(size - 1) && hashes.contains(size) && hashes.contains(2 * size));
     }

@@ -128,10 +128,12 @@ impl QuorumRouter<'_> {
         waits_for_first: bool,
         is_settled: &dyn Fn(&MasterReplies) -> bool,
     ) -> MasterReplies {
-        let (stalled, count) = (self.stalled_masters.clone(), self.as_service_user.masters.count());
+        let stalled = self.stalled_masters.clone();
+        let count = self.as_service_user.masters.count();
         let mut replies: MasterReplies = vec![None; count];
         let started_at = Instant::now();
-        let (mut deadline, mut has_required) = (started_at + MAJORITY_REPLY_TIMEOUT, false);
+        let mut deadline = started_at + MAJORITY_REPLY_TIMEOUT;
+        let mut has_required = false;
         loop {
             let outstanding = || (0..count).filter(|index| replies[*index].is_none());
             if has_required && outstanding().all(|index| stalled[index].load(Ordering::Relaxed)) {

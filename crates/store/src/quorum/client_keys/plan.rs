@@ -182,7 +182,8 @@ pub fn choose_route(usage: LockKeyUse, locations: &[KeyLocation]) -> RoutePlan {
         _ => {}
     }
     if let Some(key) = locations.iter().position(|location| location.placement == KeyPlacement::Unknown) {
-        let (total, reply_count) = (locations[key].state_per_master.len(), locations[key].reported_states().count());
+        let total = locations[key].state_per_master.len();
+        let reply_count = locations[key].reported_states().count();
         return RoutePlan::Refused(match reply_count >= locations[key].majority_size() {
             true => RoutingError::FirstMasterUnavailable { key },
             false => RoutingError::TooFewReplies { key, silent: total - reply_count, total },
@@ -236,10 +237,8 @@ mod tests {
     fn a_command_runs_where_its_keys_live() {
         use RoutePlan::{AllMasters, FirstMaster, FirstMasterDiffers, Master, Refused, Replicated};
         let [read, script] = [KeyAccess::Read, KeyAccess::Script].map(LockKeyUse::lock_keys_only);
-        let (mixed, hset) = (
-            LockKeyUse { needs_data_master: true, ..script },
-            LockKeyUse::lock_keys_only(KeyAccess::Collection { is_write: true }),
-        );
+        let mixed = LockKeyUse { needs_data_master: true, ..script };
+        let hset = LockKeyUse::lock_keys_only(KeyAccess::Collection { is_write: true });
         for (masters, usage, expected) in [
             ("-aa", read, Master(1)),
             ("baa", read, Master(1)),

@@ -79,7 +79,8 @@ impl QuorumRouter<'_> {
         let PendingReplication { keys, key_locations, key_usage, mut key_guards, routed_at } = pending;
         let mut copies = Vec::new();
         for ((key, location), change) in keys.iter().zip(&key_locations).zip(changes) {
-            let (exists, was_quorum) = (change.after.exists(), matches!(location.placement, KeyPlacement::Quorum(_)));
+            let exists = change.after.exists();
+            let was_quorum = matches!(location.placement, KeyPlacement::Quorum(_));
             match change_to_replicate(change, &location.placement, key_usage) {
                 Some(change) => copies.push((key, change)),
                 None => self.placement_history.set_is_data_key(key, exists && !was_quorum),
@@ -115,7 +116,8 @@ impl QuorumRouter<'_> {
 
     /// Copies one change and returns whether a majority has it. A key that was created on too few masters is deleted again.
     async fn copy_change(&self, key: &LockKey, change: &KeyChange, ignored: &[usize], routed_at: Instant) -> bool {
-        let (KeyChange { before, after }, count) = (change, self.as_service_user.masters.count());
+        let KeyChange { before, after } = change;
+        let count = self.as_service_user.masters.count();
         if after.exists() {
             self.placement_history.record_replicated(key, &after.digest);
             self.placement_history.set_is_data_key(key, false);

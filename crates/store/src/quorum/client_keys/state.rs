@@ -41,7 +41,8 @@ impl KeyState {
         let Reply::Array(parts) = state else { return None };
         let text = |part| if let Reply::Text(text) = part { Some(text) } else { None };
         let mut parts = parts.into_iter();
-        let (redis_type, digest) = (text(parts.next()?)?, text(parts.next()?)?);
+        let redis_type = text(parts.next()?)?;
+        let digest = text(parts.next()?)?;
         let Reply::Integer(pttl) = parts.next()? else { return None };
         Some(KeyState { redis_type, digest, pttl, elements: parts.map(text).collect::<Option<_>>()? })
     }
@@ -120,7 +121,8 @@ pub fn key_state_script_args(keys: &[LockKey], operation: &[u8]) -> ScriptArgs {
 pub fn split_exec_reply<'a>(reply: &'a [u8], positions: &[usize]) -> Option<(Vec<&'a [u8]>, Vec<KeyChange>)> {
     let mut cursor = ReplyCursor::new(reply);
     let RespToken::Array(count) = cursor.next().ok()? else { return None };
-    let (mut elements, mut before) = (Vec::new(), Vec::new());
+    let mut elements = Vec::new();
+    let mut before = Vec::new();
     for position in 0..count.checked_sub(1)? {
         let element = cursor.read_raw_value().ok()?;
         if positions.contains(&position) {

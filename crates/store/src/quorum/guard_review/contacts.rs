@@ -123,7 +123,8 @@ mod tests {
 
     /// Master 0 stops at 10 ms. Master 1 gets mark 7 at `marked_ms`, and restarts with the mark `stored`.
     fn vouches(marked_ms: u64, stored: Option<u64>, founders: &[String]) -> bool {
-        let (start, mut contacts) = (Instant::now(), Contacts::default());
+        let start = Instant::now();
+        let mut contacts = Contacts::default();
         let at = |ms| start + Duration::from_millis(ms);
         let [a1, a2, b1, b2] = ["a1", "a2", "b1", "b2"].map(|id| Some(Rc::from(id.as_bytes())));
         contacts.record_reply((0, &a1), None, at(0));

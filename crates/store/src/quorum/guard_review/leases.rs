@@ -62,7 +62,8 @@ pub struct LeaseScan<'a> {
 impl LeaseScan<'_> {
     /// Returns a time by which all leases have ended that the master had when the scan began.
     pub async fn latest_end(&self) -> Result<Instant, ReviewError> {
-        let (mut cursor, mut latest) = (b"0".to_vec(), Instant::now());
+        let mut cursor = b"0".to_vec();
+        let mut latest = Instant::now();
         loop {
             let page = request(self.master, &[b"SCAN", &cursor, b"COUNT", KEYS_PER_PAGE]).await?;
             let Ok([Reply::Text(next), Reply::Array(names)]) = page.as_array() else { return Err(refusal(page)) };

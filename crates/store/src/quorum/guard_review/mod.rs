@@ -121,7 +121,8 @@ impl GuardReview {
     }
 
     async fn exchange_mark(&self, index: usize, master: &LinkCaller) -> Result<(), ReviewError> {
-        let ((master, run), key) = (bind(master).await?, restart_mark_key(&self.quorum.node));
+        let (master, run) = bind(master).await?;
+        let key = restart_mark_key(&self.quorum.node);
         let sent_at = Instant::now();
         let stored = match request(&master, &[b"GET", &key]).await? {
             Reply::Text(text) => String::from_utf8_lossy(&text).parse().ok(),
@@ -133,7 +134,8 @@ impl GuardReview {
         }
         if self.contacts.lock().needs_marks(Instant::now()) {
             let mark = Mark { number: self.last_mark.fetch_add(1, Ordering::Relaxed) + 1, sent_at: Instant::now() };
-            let (number, lease) = (mark.number.to_string(), self.guard_ms().to_string());
+            let number = mark.number.to_string();
+            let lease = self.guard_ms().to_string();
             let reply = request(&master, &[b"SET", &key, number.as_bytes(), b"PX", lease.as_bytes()]).await?;
             self.contacts.lock().set_mark(index, matches!(reply, Reply::Text(_)).then_some(mark));
         }
@@ -141,9 +143,11 @@ impl GuardReview {
     }
 
     async fn review_repeatedly(&self, upstream: &Upstream<'_>) {
-        let (mut changes, mut pause) = (self.contact_changed.subscribe(), Duration::ZERO);
+        let mut changes = self.contact_changed.subscribe();
+        let mut pause = Duration::ZERO;
         loop {
-            let (started_at, mut has_guards) = (Instant::now(), false);
+            let started_at = Instant::now();
+            let mut has_guards = false;
             if self.is_useful() {
                 for db in databases_in_use(upstream).await {
                     has_guards |= self.review_database(upstream, db).await;
@@ -161,19 +165,22 @@ impl GuardReview {
 
     /// Shortens the guards in `db` as far as the witnesses allow. Returns whether a guard may remain.
     async fn review_database(&self, upstream: &Upstream<'_>, db: Db) -> bool {
-        let (masters, guard_ms) = ((upstream.masters_in)(db), self.guard_ms());
+        let masters = (upstream.masters_in)(db);
+        let guard_ms = self.guard_ms();
         let records = join_all(masters.iter().map(|master| GuardRecord::read(master, guard_ms))).await;
         let Ok(mut records) = records.into_iter().collect::<Result<Vec<_>, _>>() else { return true };
         if records.iter().all(|record| record.guard_end.is_none()) {
             return false;
         }
-        let (mut lease_ends, mut has_guards) = (vec![None; records.len()], false);
+        let mut lease_ends = vec![None; records.len()];
+        let mut has_guards = false;
         for index in 0..records.len() {
             if records[index].guard_end.is_none_or(|end| end > Instant::now()) {
                 has_guards = true;
                 if let Err((master, why)) = self.review_guard(upstream, db, &mut records, &mut lease_ends, index).await
                 {
-                    let (guarded, master) = (index + 1, master + 1);
+                    let guarded = index + 1;
+                    let master = master + 1;
                     tracing::info!(
                         db,
                         "the restart guard of master {guarded} stays, because of master {master}: {why}"
@@ -206,7 +213,8 @@ impl GuardReview {
         }
         for witness in (0..records.len()).filter(|witness| *witness != index) {
             if lease_ends[witness].is_none() {
-                let (master, lock_keys) = (&records[witness].master, upstream.lock_keys);
+                let master = &records[witness].master;
+                let lock_keys = upstream.lock_keys;
                 let scan = LeaseScan { master, has_data: witness == 0, lock_keys };
                 lease_ends[witness] = Some(scan.latest_end().await.map_err(|why| (witness, why))?);
             }
@@ -215,7 +223,8 @@ impl GuardReview {
         let record = &mut records[index];
         if is_gain(end) && record.shorten(end).await.map_err(|why| (index, why))? {
             self.quorum.restart_guard.used_run_ids.record_and_mark_on_master(db, index, &record.master, &record.run);
-            let (master, left) = (index + 1, end.saturating_duration_since(Instant::now()));
+            let master = index + 1;
+            let left = end.saturating_duration_since(Instant::now());
             tracing::info!(db, "the restarted master {master} counts again in {left:.1?}");
         }
         Ok(())
@@ -223,7 +232,8 @@ impl GuardReview {
 
     /// A time by which every lease has ended that both the master at `index` and a witness may have lost. `None` if there is no bound.
     fn witness_guards_end(&self, db: Db, records: &[GuardRecord], index: usize) -> Option<Instant> {
-        let (contacts, guarded) = (self.contacts.lock(), (index, &records[index].run.id));
+        let contacts = self.contacts.lock();
+        let guarded = (index, &records[index].run.id);
         let mut witnesses = records.iter().enumerate().filter(|(witness, _)| *witness != index);
         witnesses.try_fold(Instant::now(), |latest, (witness, record)| {
             let earlier = contacts.guard_end_before_restart((witness, &record.run.id), guarded, (db, &record.founders));
@@ -233,8 +243,8 @@ impl GuardReview {
     }
 
     async fn may_review(&self, db: Db, records: &[GuardRecord], index: usize) -> bool {
-        let (GuardRecord { master, run, guard_end, .. }, used) =
-            (&records[index], &self.quorum.restart_guard.used_run_ids);
+        let GuardRecord { master, run, guard_end, .. } = &records[index];
+        let used = &self.quorum.restart_guard.used_run_ids;
         if run.observed_uptime < SETTLE_TIME {
             return false;
         }
@@ -254,7 +264,8 @@ fn is_transient(line: &str) -> bool {
 
 /// The databases that may have locks: those with keys on a master that holds no data.
 async fn databases_in_use(upstream: &Upstream<'_>) -> Vec<Db> {
-    let (masters, mut dbs) = ((upstream.masters_in)(upstream.default_db), vec![upstream.default_db]);
+    let masters = (upstream.masters_in)(upstream.default_db);
+    let mut dbs = vec![upstream.default_db];
     for reply in join_all(masters.iter().skip(1).map(|master| request(master, &[b"INFO", b"keyspace"]))).await {
         let Ok(Reply::Text(info)) = reply else { continue };
         let number = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse::<Db>().ok();

@@ -351,7 +351,10 @@ impl ClusterConnection {
         let tracking =
             self.tracking.as_ref().filter(|tracking| !tracking.is_broadcast() && !tracking.is_command_untracked());
         let read_keys = tracking.map(|_| transaction.keys_read_by_exec(&self.cluster, &commands)).unwrap_or_default();
-        let (cluster, key, out, holder) = (&self.cluster, &self.key, &*self.output, self.holder.get());
+        let cluster = &self.cluster;
+        let key = &self.key;
+        let out = &*self.output;
+        let holder = self.holder.get();
         let state_commands = &*self.state_commands;
         let runner = TransactionRunner { cluster, key, holder, out, state_commands, state: &mut transaction };
         self.race_disconnect(runner.run(&mut commands)).await??;

@@ -298,7 +298,9 @@ impl Subscriptions {
 
     /// Forwards the node's messages to the client until the link closes.
     async fn forward_messages(self: Rc<Self>, subscription: Rc<SubscriptionLink>, mut link: DedicatedLink) {
-        let (subscription, mut frame, mut chunk) = (&subscription, Vec::new(), vec![0; 16 << 10]);
+        let subscription = &subscription;
+        let mut frame = Vec::new();
+        let mut chunk = vec![0; 16 << 10];
         let ended = std::future::poll_fn(|cx| self.poll_messages(cx, subscription, &mut link, &mut chunk, &mut frame));
         tokio::select! {
             () = ended => {}

@@ -84,7 +84,8 @@ impl TransactionRunner<'_> {
         while !commands.is_empty() {
             let node = self.target_node().ok_or(CommandError::Closed)?;
             let is_keyless = self.state.slot.is_none() && !commands.iter().any(TransactionCommand::is_exec);
-            let (cluster, mut done) = (self.cluster, 0);
+            let cluster = self.cluster;
+            let mut done = 0;
             let attempt = self.run_on_node(&node, commands, &mut done);
             let outcome = if is_keyless {
                 Box::pin(cluster.race_node_failure(&node, attempt)).await

@@ -38,7 +38,8 @@ impl ClusterStream {
         let mut keyed_name = None;
         let mut at = 0;
         while at < requests.len() {
-            let (rest, command_seq) = (&requests[at..], state.queue.next_seq());
+            let rest = &requests[at..];
+            let command_seq = state.queue.next_seq();
             let mut has_one_key = false;
             let (length, slot, reply_state) = match peek_command(rest) {
                 Some((name, key, length))
@@ -75,7 +76,8 @@ impl ClusterStream {
                 })
                 .and_then(|slot| self.pipeline_for_slot(state, slot));
             let is_buffered = pipeline.is_some_and(|at| {
-                let (pipeline, dedicated) = (&mut state.pipelines[at], self.dedicated_links.as_ref());
+                let pipeline = &mut state.pipelines[at];
+                let dedicated = self.dedicated_links.as_ref();
                 let epoch = if checks == Checks::Never { None } else { pipeline.node.links.open_epoch() };
                 (checks == Checks::Never || epoch.is_some())
                     && pipeline.buffer_request(Some(part_id), &rest[..length], dedicated, epoch.as_ref()).is_ok()
@@ -161,8 +163,10 @@ impl ClusterStream {
             Some(node) => {
                 let at = self.pipeline_for_node(state, node);
                 let Some((_, request)) = state.queue.pending_request(part_id) else { return };
-                let (pipeline, dedicated) = (&mut state.pipelines[at], self.dedicated_links.as_ref());
-                let (framing, epoch) = (state.queue.framing_of(part_id), epoch.as_ref());
+                let pipeline = &mut state.pipelines[at];
+                let dedicated = self.dedicated_links.as_ref();
+                let framing = state.queue.framing_of(part_id);
+                let epoch = epoch.as_ref();
                 // Each of these two commands cancels the other.
                 let prefix = ask_target.map(|_| ASKING_COMMAND).or(framing.is_untracked.then_some(CACHING_NO_COMMAND));
                 let mut discarded = prefix.into_iter().chain(std::iter::repeat_n(&[][..], framing.discarded_replies));

@@ -170,12 +170,15 @@ impl ClusterStream {
 
     fn merge_split_replies(self: &Rc<Self>, queue: &mut ReplyQueue, command: u64) {
         let Some(ReplyState::Parts(split)) = queue.set_reply_state(command, ReplyState::Computing) else { return };
-        let (resp, shared) = (self.key.resp, &self.cluster.state);
+        let resp = self.key.resp;
+        let shared = &self.cluster.state;
         let (merge, mut replies) = split.into_replies(|merge, replies| merge.merge_replies(replies, resp, shared));
         if let (MergeStrategy::Scan(position), [(_, reply)]) = (&merge, &mut replies[..])
             && position.is_last_initial_reply(reply)
         {
-            let (position, reply, shared) = (*position, std::mem::take(reply), shared.clone());
+            let position = *position;
+            let reply = std::mem::take(reply);
+            let shared = shared.clone();
             return self.spawn_reply_task(command, async move {
                 let (map, is_resharding) = shared.refresh_slot_map().await;
                 position.finish_or_rescan(reply, &map, is_resharding)

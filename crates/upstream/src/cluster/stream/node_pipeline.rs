@@ -113,7 +113,8 @@ impl NodePipeline {
 
     /// Returns the upstream link for the next request, and picks or opens one if necessary.
     pub(super) fn ensure_link(&mut self, dedicated: Option<&DedicatedLinkSetup>) -> Result<&Rc<Link>, Rc<str>> {
-        let (shared, has_pending) = (&self.node.links.shared, !self.in_flight.is_empty());
+        let shared = &self.node.links.shared;
+        let has_pending = !self.in_flight.is_empty();
         let link = match (&self.link, dedicated) {
             (Some(link), _) if link.is_usable() && (has_pending || dedicated.is_some()) => link.clone(),
             // Do not switch links while replies are pending: a request on the new link could overtake the earlier ones.

@@ -368,7 +368,8 @@ impl ReplyQueue {
     /// Fast path: stores a short, complete reply without allocating. If this returns `false`, call [`ReplyQueue::receive_chunk`].
     #[inline]
     pub(super) fn store_short_reply(&mut self, command: u64, reply: &[u8]) -> bool {
-        let (entry, batch) = (self.index_of(command), self.batch_index(command));
+        let entry = self.index_of(command);
+        let batch = self.batch_index(command);
         match (self.entries.get_mut(entry), self.batches.get_mut(batch)) {
             (Some(PendingCommand { reply_state: reply_state @ ReplyState::Pending, .. }), Some(batch))
                 if reply.len() <= SHORT_REPLY_MAX_BYTES =>

@@ -21,7 +21,8 @@ impl ClusterStream {
         if std::mem::replace(&mut state.has_watchdog_task, true) {
             return;
         }
-        let (stream, mut overdue_below) = (Rc::downgrade(self), state.queue.next_seq());
+        let stream = Rc::downgrade(self);
+        let mut overdue_below = state.queue.next_seq();
         tokio::task::spawn_local(async move {
             let mut is_busy = true;
             while is_busy {

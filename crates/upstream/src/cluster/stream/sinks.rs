@@ -76,7 +76,8 @@ impl NodeReplySink {
 impl ReplySink for NodeReplySink {
     fn deliver(&self, mut bytes: &[u8], _completed: u32) {
         self.with_stream_state(|stream, StreamState { queue, pipelines, retries, .. }, at| {
-            let (pipeline, sender) = (&mut pipelines[at], &self.node.address);
+            let pipeline = &mut pipelines[at];
+            let sender = &self.node.address;
             while let (Some(kind), Some(&part_id)) = (bytes.first(), pipeline.in_flight.front()) {
                 let is_first = pipeline.scanner.is_between_frames();
                 let is_error = if is_first { *kind == b'-' } else { !pipeline.partial_error_reply.is_empty() };

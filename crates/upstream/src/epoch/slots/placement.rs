@@ -100,7 +100,8 @@ impl Placement {
     pub fn places_of(&self, id: &str) -> SlotPlacements {
         let mut places = SlotPlacements::default();
         let Some(master) = self.map.masters.iter().find(|master| *master.id == *id) else { return places };
-        let (config_epoch, mut steady) = (self.config_epoch_of(master), master.slots.clone());
+        let config_epoch = self.config_epoch_of(master);
+        let mut steady = master.slots.clone();
         for (slot, importer) in self.importers.iter().filter(|(slot, _)| master.slots.contains(**slot)) {
             steady.remove(*slot);
             if let Some(identity) = self.identity_of(&importer.id) {
@@ -209,7 +210,8 @@ impl Placement {
         was_asked: bool,
     ) -> Option<Change> {
         let Findings { poll: Poll { map, identities }, restarted, has_taken_slots } = findings;
-        let (owner, importer) = (&*map.masters[index].id, self.importer(slot));
+        let owner = &*map.masters[index].id;
+        let importer = self.importer(slot);
         if (owner == old_owner && restarted.contains(owner)) || self.is_successor(owner, old_owner, map) {
             let was_moving = was_asked || old_importer.or(importer).is_some() || map.imported_slots.contains(slot);
             return Some(Change::FailedOver { was_moving });

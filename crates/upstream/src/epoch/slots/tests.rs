@@ -20,7 +20,8 @@ fn address(id: &str) -> Address {
 fn poll(nodes: &[&str]) -> Poll {
     let nodes: Vec<Vec<&str>> = nodes.iter().map(|node| node.split(' ').collect()).collect();
     let line = |node: &[&str], reporter: &str| {
-        let (id, myself) = (node[0], if node[0] == reporter { "myself," } else { "" });
+        let id = node[0];
+        let myself = if node[0] == reporter { "myself," } else { "" };
         let slots = node[3..].iter().filter(|slots| id == reporter || !slots.starts_with('['));
         match node[2] {
             "of" => format!("{id} {id}:1@1 {myself}slave {} 0 0 1 up\n", node[3]),
@@ -139,7 +140,8 @@ fn a_redirect_closes_its_slot_until_a_later_poll_explains_it() {
 #[test]
 fn a_round_opens_no_slot_that_has_changed_meanwhile_or_to_which_a_node_objects() {
     let mut table = after(&[&STABLE, &["a 1 1 0-4 8-9", "b 1 2 5-7 10-19", "r 1 of a"]]);
-    let (scope, begun_at): (SlotScope, _) = (table.next_scope(&address("b")).unwrap(), table.version());
+    let scope: SlotScope = table.next_scope(&address("b")).unwrap();
+    let begun_at = table.version();
     apply(&mut table, &["a 1 1 0-4 8-9", "b 1 2 5-7 10-19 [5->-a]", "r 1 of a"]);
     assert_eq!(table.slots_to_exclude(&scope).unchecked.to_string(), "5");
     let excluded = ExcludedSlots { suspect: [6].into_iter().collect(), ..ExcludedSlots::default() };

@@ -19,7 +19,8 @@ struct Confirmation {
 impl Confirmation {
     /// One Sentinel can have several addresses, such as a name in the URL and an IP address. Only it lists exactly its peers.
     fn is_from(&self, address: &Address, report: &SentinelReport) -> bool {
-        let (known, peers) = (&self.report.peers, &report.peers);
+        let known = &self.report.peers;
+        let peers = &report.peers;
         self.address == *address
             || (!peers.is_empty() && known.len() == peers.len() && peers.iter().all(|peer| known.contains(peer)))
     }
@@ -87,7 +88,8 @@ mod tests {
 
     #[test]
     fn a_sentinel_counts_once_and_a_replica_counts_while_any_knows_it() {
-        let (mut majority, accepted) = (SentinelMajority::default(), report_of(1, &[71, 73]));
+        let mut majority = SentinelMajority::default();
+        let accepted = report_of(1, &[71, 73]);
         let mut answer = |address, report, sent_at| {
             majority.record(&at(address), report, MonotonicTime(sent_at), &accepted);
             let ShardLayout { majority_at, replicas, .. } = majority.layout(&accepted, 1);

@@ -139,7 +139,8 @@ async fn poll_until_disconnected(
     let attempts = AttemptRace::new(settings.attempt_interval());
     let mut open_link = None;
     loop {
-        let (polled_at, sent_at) = (Instant::now(), confirmation.now());
+        let polled_at = Instant::now();
+        let sent_at = confirmation.now();
         // If the open link has gone silent, a further attempt replaces it with a new one.
         let (link, report) = attempts.run(|| poll_once(open_link.take(), sentinels, address, settings)).await?;
         let link = open_link.insert(link);

@@ -212,7 +212,8 @@ impl SentinelSet {
 
     /// Returns a report from the deployment (set of Redis servers) to follow. If that deployment is new, the known master is forgotten.
     fn select_deployment(&self) -> Option<SentinelReport> {
-        let (known_sentinels, mut accepted_report) = (self.known_sentinels.borrow(), self.accepted_report.borrow_mut());
+        let known_sentinels = self.known_sentinels.borrow();
+        let mut accepted_report = self.accepted_report.borrow_mut();
         let (listed, discovered): (Vec<_>, Vec<_>) =
             known_sentinels.iter().partition(|known| self.url_config.addresses.contains(&known.address));
         let reports = TopologyReports {
@@ -248,7 +249,8 @@ impl SentinelSet {
     }
 
     fn select_master(&self) {
-        let (known_sentinels, mut accepted_report) = (self.known_sentinels.borrow(), self.accepted_report.borrow_mut());
+        let known_sentinels = self.known_sentinels.borrow();
+        let mut accepted_report = self.accepted_report.borrow_mut();
         let reports = || known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
         let all: Vec<MasterVote> = reports().map(|report| report.vote.clone()).collect();
         let is_all_unreachable = all.is_empty() && known_sentinels.iter().all(|known| known.last_report.is_some());
@@ -315,7 +317,8 @@ impl SentinelSet {
             Ok(report) => Some(format!("{}: names {}", known.address, report.vote.master)),
             Err(why) => Some(format!("{}: {why}", known.address)),
         });
-        let (name, each) = (&self.url_config.name, each.collect::<Vec<_>>().join("; "));
+        let name = &self.url_config.name;
+        let each = each.collect::<Vec<_>>().join("; ");
         if known_sentinels.iter().any(|known| known.report().is_some()) {
             format!("the Sentinels for '{name}' belong to different deployments; correct the upstream URL ({each})")
         } else {

@@ -42,7 +42,8 @@ impl ServerPolls {
     /// starts within one and a half intervals, and gives up on the old master within another half.
     pub async fn run(self: Rc<Self>) {
         let silence_ms = u64::try_from(self.check_interval().as_millis() * 3 / 2).unwrap_or(u64::MAX);
-        let (mut tasks, mut polled) = (JoinSet::new(), Vec::new());
+        let mut tasks = JoinSet::new();
+        let mut polled = Vec::new();
         loop {
             let now = self.confirmation.now();
             let silent_at = self.sentinel_set.majority_at().unwrap_or(now).plus_ms(silence_ms);
@@ -56,7 +57,8 @@ impl ServerPolls {
                 tasks.shutdown().await;
             }
             for address in servers.iter().filter(|address| !polled.contains(*address)) {
-                let (polls, address) = (self.clone(), address.clone());
+                let polls = self.clone();
+                let address = address.clone();
                 tasks.spawn_local(restart_on_panic("looking for the master", async move || {
                     polls.poll_server(&address).await
                 }));

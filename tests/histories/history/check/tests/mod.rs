@@ -116,7 +116,8 @@ impl HistoryBuilder {
     }
 
     fn fault(mut self, from_ms: u64, until_ms: u64) -> Self {
-        let (from_us, until_us) = (from_ms * 1000, until_ms * 1000);
+        let from_us = from_ms * 1000;
+        let until_us = until_ms * 1000;
         self.0.push(Record::Fault(Fault {
             what: "test".into(),
             node: None,
@@ -161,7 +162,8 @@ impl HistoryBuilder {
     }
 
     fn wrote(mut self, fence: i64, from_ms: u64, until_ms: u64, read: i64, was_taken: bool) -> Self {
-        let (from_us, until_us) = (from_ms * 1000, until_ms * 1000);
+        let from_us = from_ms * 1000;
+        let until_us = until_ms * 1000;
         self.0.push(Record::Write(Write {
             key: KEY.into(),
             fence,

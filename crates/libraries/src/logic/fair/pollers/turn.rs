@@ -186,7 +186,8 @@ impl<C> PollerQueue<C> {
 
     /// Called when the present hold is seen to go on or to end.
     pub(super) fn update_strictness(&mut self, now: MonotonicTime) {
-        let (hold_us, sleep_us) = (self.budget.hold_us(), self.usual_sleep.mean_us());
+        let hold_us = self.budget.hold_us();
+        let sleep_us = self.usual_sleep.mean_us();
         if hold_us >= WAKE_ALL_HOLD_US + self.pollers.len() as u64 * WAKE_ALL_HOLD_PER_WAITER_US {
             self.wake_all_until = Some(now);
         }

@@ -64,7 +64,9 @@ impl From<SessionChange> for CommandEffect {
 
 impl From<HelloCommand> for CommandEffect {
     fn from(hello: HelloCommand) -> Self {
-        let (resp, auth, name) = (hello.resp, hello.auth().cloned(), hello.client_name().map(<[u8]>::to_vec));
+        let resp = hello.resp;
+        let auth = hello.auth().cloned();
+        let name = hello.client_name().map(<[u8]>::to_vec);
         let change = match hello.is_fully_parsed {
             true => StateChange::Session(SessionChange::Hello { resp, auth, name }),
             // The upstream may accept an option that Lockgate does not know.

@@ -288,7 +288,8 @@ impl ConnectionState {
         if self.may_get_no_reply() && is_marker(head.type_byte, &head.text_prefix) {
             self.pop_pending_reply();
         }
-        let (replies_enabled, is_queued) = (self.modes.replies_enabled(), self.is_multi && is_queued_reply(head));
+        let replies_enabled = self.modes.replies_enabled();
+        let is_queued = self.is_multi && is_queued_reply(head);
         let send = |text| if replies_enabled { FrameEndAction::Send(text) } else { FrameEndAction::Nothing };
         let Some(expected) = self.pop_pending_reply() else { return FrameEndAction::Nothing };
         match expected {

@@ -200,26 +200,27 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn replies_leave_in_the_order_of_their_commands_however_they_arrive(
-            counts in prop::collection::vec(1u8..4, 1..20),
-            arrivals in prop::collection::vec((any::<prop::sample::Index>(), 1usize..4), 60),
-        ) {
-            let (mut client, mut total) = (Client::default(), 0);
-            let mut entries = Vec::from_iter(counts.into_iter().map(|count| {
-                total += count;
-                (client.queue.enter(count.into()), Vec::from_iter(total - count..total))
-            }));
-            for (pick, count) in arrivals {
-                entries.retain(|(_, replies)| !replies.is_empty());
-                let Some(at) = (!entries.is_empty()).then(|| pick.index(entries.len())) else { break };
-                let (position, replies) = &mut entries[at];
-                let arrived = Vec::from_iter(replies.drain(..count.min(replies.len())));
-                client.receive(*position, &arrived, arrived.len() as u64).unwrap();
-                prop_assert_eq!(client.queue.is_complete(*position), replies.is_empty());
+            #[test]
+            fn replies_leave_in_the_order_of_their_commands_however_they_arrive(
+                counts in prop::collection::vec(1u8..4, 1..20),
+                arrivals in prop::collection::vec((any::<prop::sample::Index>(), 1usize..4), 60),
+            ) {
+                let mut client = Client::default();
+    let mut total = 0;
+                let mut entries = Vec::from_iter(counts.into_iter().map(|count| {
+                    total += count;
+                    (client.queue.enter(count.into()), Vec::from_iter(total - count..total))
+                }));
+                for (pick, count) in arrivals {
+                    entries.retain(|(_, replies)| !replies.is_empty());
+                    let Some(at) = (!entries.is_empty()).then(|| pick.index(entries.len())) else { break };
+                    let (position, replies) = &mut entries[at];
+                    let arrived = Vec::from_iter(replies.drain(..count.min(replies.len())));
+                    client.receive(*position, &arrived, arrived.len() as u64).unwrap();
+                    prop_assert_eq!(client.queue.is_complete(*position), replies.is_empty());
+                }
+                prop_assert_eq!(client.received, Vec::from_iter(0..total));
+                prop_assert!(client.queue.entries.is_empty() && client.queue.buffered_bytes() == 0);
             }
-            prop_assert_eq!(client.received, Vec::from_iter(0..total));
-            prop_assert!(client.queue.entries.is_empty() && client.queue.buffered_bytes() == 0);
         }
-    }
 }

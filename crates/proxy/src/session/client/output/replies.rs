@@ -106,7 +106,8 @@ impl Place {
     /// Returns whether the entry has taken the bytes.
     #[inline]
     fn write(&self, bytes: &[u8], completed: u32) -> bool {
-        let (output, mut queue) = (&*self.output, self.output.queue.borrow_mut());
+        let output = &*self.output;
+        let mut queue = self.output.queue.borrow_mut();
         if let Err(error) = queue.receive(self.position, bytes, completed.into(), |bytes| output.write(bytes)) {
             output.close_out_of_step(error);
             return false;

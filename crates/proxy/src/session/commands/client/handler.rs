@@ -25,7 +25,9 @@ pub async fn execute_subcommand(conn: &Connection, call: ClientSubcommand<'_>, u
     if !call.is_allowed_by_reply(&upstream_reply) {
         return upstream_reply.into();
     }
-    let (info, pause, resp) = (conn.info(), &conn.worker().shared.client_pause, conn.key().resp);
+    let info = conn.info();
+    let pause = &conn.worker().shared.client_pause;
+    let resp = conn.key().resp;
     let mut reply = upstream_reply;
     match call {
         ClientSubcommand::Id => reply = integer_reply(info.id as i64),
@@ -102,7 +104,8 @@ fn adjust_client_list_in_exec(
 ) {
     let in_exec = conn.dedicated().filter(|dedicated| dedicated.state.due_local_command.is_some());
     let Some((dedicated, lines)) = in_exec.zip(bulk_text(listed)) else { return };
-    let (line, transaction) = (find_line(lines, dedicated.link.client_id()), dedicated.state.current_transaction());
+    let line = find_line(lines, dedicated.link.client_id());
+    let transaction = dedicated.state.current_transaction();
     entries.retain_mut(|entry| {
         match line {
             _ if entry.client_info.id != conn.info().id => {}
@@ -138,7 +141,8 @@ fn rewrite_redirect_id(conn: &Connection, reply: Vec<u8>) -> Vec<u8> {
 }
 
 async fn run_client_kill(conn: &Connection, argv: &[&[u8]]) -> Result<LocalReply, UnknownFilter> {
-    let (filters, own_id) = (parse_kill_filters(&conn.client, argv)?, conn.info().id);
+    let filters = parse_kill_filters(&conn.client, argv)?;
+    let own_id = conn.info().id;
     let clients = conn.worker().registry().all_clients();
     let mut victims = match filters.needs_upstream_list() {
         true => fetch_client_list_entries(conn, clients).await,

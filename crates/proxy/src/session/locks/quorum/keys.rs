@@ -100,8 +100,8 @@ impl KeyPositions {
             return Some(KeyPositions { first: 1, last: usize::MAX, step: 1 });
         }
         let first = usize::try_from(entry.first_key).ok().filter(|first| *first > 0)?;
-        let (last, step) =
-            (usize::try_from(entry.last_key).unwrap_or(usize::MAX), usize::try_from(entry.key_step).ok()?);
+        let last = usize::try_from(entry.last_key).unwrap_or(usize::MAX);
+        let step = usize::try_from(entry.key_step).ok()?;
         Some(KeyPositions { first, last, step: step.max(1) })
     }
 
@@ -196,8 +196,8 @@ mod tests {
 
     #[test]
     fn lock_keys_are_found_wherever_a_command_has_keys() {
-        let (upstream, rules) =
-            (UpstreamInfo::builtin_defaults(), LockKeyRules::from_config(&[RuleConfig::for_pattern("lock:*")]));
+        let upstream = UpstreamInfo::builtin_defaults();
+        let rules = LockKeyRules::from_config(&[RuleConfig::for_pattern("lock:*")]);
         for (line, expected) in [
             ("SET data lock:a", None),
             ("PUBLISH lock:a x", None),
@@ -220,7 +220,8 @@ mod tests {
 
     #[test]
     fn a_streamed_lock_key_is_found_however_the_bytes_are_split() {
-        let (table, rules) = (CommandTable::builtin(), LockKeyRules::from_config(&[RuleConfig::for_pattern("lock:*")]));
+        let table = CommandTable::builtin();
+        let rules = LockKeyRules::from_config(&[RuleConfig::for_pattern("lock:*")]);
         for (line, expected) in [("MSET a 1 lock:a 2", true), ("MSET a lock:a b 2", false)] {
             for size in 1..20 {
                 let mut keys = StreamedKeyScanner::new(&table, b"mset").unwrap();

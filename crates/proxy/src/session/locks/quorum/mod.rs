@@ -123,7 +123,8 @@ impl LockClient {
         access: KeyAccess,
     ) -> Option<impl FnOnce() + use<>> {
         let callers = self.callers(&conn.client, &conn.auth);
-        let (service, client) = (callers.as_service.clone(), callers.event_client.clone());
+        let service = callers.as_service.clone();
+        let client = callers.event_client.clone();
         access
             .writes_strings()
             .then(|| conn.worker().lock_service().quorum_writes().watch_releases(service, client, keys))
@@ -137,7 +138,8 @@ async fn run_on_quorum(
     lock_keys: CommandLockKeys,
     request: Vec<u8>,
 ) -> Result<Option<ReplyOrError>, Disconnected> {
-    let (keys, lock_service) = (lock_keys.keys_in_db(conn.key().db), conn.worker().lock_service().clone());
+    let keys = lock_keys.keys_in_db(conn.key().db);
+    let lock_service = conn.worker().lock_service().clone();
     let CommandLockKeys { mut usage, are_only_script_args, .. } = lock_keys;
     // A tracking client must read from the data master, because no other master can send it invalidations.
     let is_tracked =
@@ -173,7 +175,8 @@ async fn run_on_quorum(
                 Some(reply)
             }
             Ok(CommandRoute::Replicated(mut pending)) => {
-                let (links, key) = (conn.worker().links(), conn.key().clone());
+                let links = conn.worker().links();
+                let key = conn.key().clone();
                 // Finish even if the client disconnects: a change on the data master must also reach the other masters.
                 conn.run_to_completion(async move {
                     let snapshot = key_snapshot_request(pending.keys());
@@ -249,7 +252,8 @@ async fn run_transaction(link: &mut DedicatedLink, commands: &[&[u8]]) -> std::i
     }
     commands.iter().for_each(|command| link.queue_command(command));
     link.queue_request(EXEC_COMMAND);
-    let (mut refusal, mut reply) = (None, Vec::new());
+    let mut refusal = None;
+    let mut reply = Vec::new();
     for _ in 0..=commands.len() {
         reply = link.request(b"").await?;
         refusal = refusal.or_else(|| error_text(&reply));

@@ -30,7 +30,8 @@ pub fn invalidate_later(conn: &Connection, lock_keys: &CommandLockKeys) {
     }
     let mut push = start_push_frame("invalidate", 1);
     encode_command(&Vec::from_iter(lock_keys.names.iter().map(|name| &**name)), &mut push);
-    let (output, info) = (Rc::downgrade(&conn.client.output), conn.info().clone());
+    let output = Rc::downgrade(&conn.client.output);
+    let info = conn.info().clone();
     tokio::task::spawn_local(async move {
         loop {
             tokio::time::sleep(INVALIDATION_DELAY).await;

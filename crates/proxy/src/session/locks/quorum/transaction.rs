@@ -66,8 +66,8 @@ pub async fn prepare_queued_lock_write(
     locks: &mut LockClient,
     lock_keys: CommandLockKeys,
 ) -> SerialResult<bool> {
-    let (keys, usage) =
-        (lock_keys.keys_in_db(conn.key().db), LockKeyUse { needs_data_master: true, ..lock_keys.usage });
+    let keys = lock_keys.keys_in_db(conn.key().db);
+    let usage = LockKeyUse { needs_data_master: true, ..lock_keys.usage };
     let mut access = Ok(usage.access);
     if !usage.access.writes_strings() {
         let masters = locks.master_callers(conn);

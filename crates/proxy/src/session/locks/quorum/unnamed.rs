@@ -21,8 +21,10 @@ pub fn find_unnamed_lock<'a>(
     let mut argv = args(command);
     let name = argv.next()?;
     if name.eq_ignore_ascii_case(b"set") {
-        let (key, _value) = (argv.next()?, argv.next()?);
-        let (mut has_nx, mut has_expiry) = (false, false);
+        let key = argv.next()?;
+        let _value = argv.next()?;
+        let mut has_nx = false;
+        let mut has_expiry = false;
         for option in argv.map(truncate_at_nul) {
             has_nx |= option.eq_ignore_ascii_case(b"nx");
             has_expiry |= EXPIRY_OPTIONS.iter().any(|known| option.eq_ignore_ascii_case(known));

@@ -42,7 +42,8 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         master: &'a MasterFacts,
         node: &'a N,
     ) -> Self {
-        let (guards, recovery_count) = (state.guards.clone(), state.recovery_count);
+        let guards = state.guards.clone();
+        let recovery_count = state.recovery_count;
         let plan = Plan { guards, made_at: node.now(), recovery_count, ..Plan::default() };
         Planner { state, registration, register, master, node, plan }
     }
@@ -93,7 +94,8 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
 
     /// Under `failover.strict`, a bound that follows a lowered `max_ttl` falls all the time, and goes with the next refresh.
     fn has_new_bound(&self, own: Option<&Grantor>) -> bool {
-        let (bound_ms, listed_ms) = (self.state.bound_ms(), own.map_or(0, |own| own.bound_ms));
+        let bound_ms = self.state.bound_ms();
+        let listed_ms = own.map_or(0, |own| own.bound_ms);
         bound_ms > self.registration.written_ms || (bound_ms == 0 && listed_ms > 0)
     }
 
@@ -203,7 +205,8 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         for (node, observed) in &self.registration.others {
             let Grantor { status, bound_ms, .. } = observed.grantor;
             // A node that has met it must find the entry, and begin the guard.
-            let (answers_for_it, silence_ms) = (self.state.answers_for(node), self.state.silence_ms(status));
+            let answers_for_it = self.state.answers_for(node);
+            let silence_ms = self.state.silence_ms(status);
             let is_silent = observed.is_unchanged_for(if answers_for_it { silence_ms } else { silence_ms + bound_ms });
             // A node that is still stopping writes its own entry.
             let is_final =

@@ -40,7 +40,8 @@ fn a_later_hold_does_not_show_that_an_earlier_grant_was_recorded() {
 #[test]
 fn a_provisional_hold_does_not_replace_the_hold_that_a_peer_has_completed() {
     let provisional = NewValue::new(b"ann", PriorityLevel::Normal, 7, "node", CallId(1)).provisional();
-    let (provisional, completed) = (provisional.to_grant(Fence(10)).value, hold(10));
+    let provisional = provisional.to_grant(Fence(10)).value;
+    let completed = hold(10);
     for trust in [Trust::Full, Trust::Partial] {
         let mut nodes = [ledger(&[(10, Take(&provisional))]), ledger(&[(20, Take(&completed))])];
         let mut round = TestRound::digest(&nodes, 0, Some(&completed), trust);
@@ -53,7 +54,8 @@ fn a_provisional_hold_does_not_replace_the_hold_that_a_peer_has_completed() {
 /// A peer has extended the lock, and removed one of its two holders.
 #[test]
 fn a_lock_that_seems_to_have_run_out_is_known_again_by_one_of_its_holders() {
-    let (mut node, rest) = (ledger_with_expired(&hash_of(&[ANN, BOB])), hash_of(&[BOB]));
+    let mut node = ledger_with_expired(&hash_of(&[ANN, BOB]));
+    let rest = hash_of(&[BOB]);
     record_check(&mut node, 30, &rest, NOW);
     assert_eq!(restore(&mut [node]), Some(rest));
 }
@@ -87,7 +89,8 @@ fn a_reused_token_stays_although_its_key_is_read_for_a_released_fence() {
 fn a_lease_that_stands_in_is_overwritten_although_the_later_state_has_expired_after_its_note() {
     let mut nodes = [ledger(&[(10, Take(ANN))]), ledger(&[(20, Leave(BOB))])];
     let mut round = TestRound::digest(&nodes, 0, None, Trust::Full);
-    let (mut claims, mut locks) = (Vec::new(), DigestSet::default());
+    let mut claims = Vec::new();
+    let mut locks = DigestSet::default();
     collect_unclaimed_locks(&nodes[0], &round.digests, &mut claims);
     locks.extend(claims);
     round.decision(&mut nodes[..1]);

@@ -84,7 +84,8 @@ impl Faults<'_> {
         let slot = SLOTS[rng.usize(..SLOTS.len())];
         let from = self.cluster.shard_of(slot);
         let to = (from + rng.usize(1..SHARDS.end)) % SHARDS.end;
-        let (plan, lag_ms) = (MovePlan::draw(slot, (from, to), rng), rng.u64(..1500));
+        let plan = MovePlan::draw(slot, (from, to), rng);
+        let lag_ms = rng.u64(..1500);
         let healthy = MovePlan { trouble: None, ending: Ending::Finish, returns: false, ..plan };
         match rng.u8(..10) {
             _ if may_kill_bystander && from != SPARE_SHARD => {
@@ -112,7 +113,8 @@ impl Faults<'_> {
     }
 
     async fn inject(&self, fault: Fault, rng: &mut Rng) {
-        let (run, deployed) = (self.run, self.run.deployed());
+        let run = self.run;
+        let deployed = self.run.deployed();
         deployed.record_fault(run, fault);
         match fault {
             Fault::Failover { shard, failure, lag_ms, old_master_cut, aftermath } => {
@@ -168,7 +170,9 @@ impl Faults<'_> {
 
     /// Returns in the instant in which the shard has its next master.
     pub async fn replace_master(&self, shard: usize, failure: Failure, rng: &mut Rng) -> Replaced {
-        let (run, cluster, old) = (self.run, self.cluster, self.cluster.master(shard));
+        let run = self.run;
+        let cluster = self.cluster;
+        let old = self.cluster.master(shard);
         let replaced = Replaced { old, has_crashed: matches!(failure, Failure::Crash { .. }) };
         match failure {
             Failure::Restart { keeps_data } => {

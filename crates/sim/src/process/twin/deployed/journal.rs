@@ -59,7 +59,8 @@ pub fn compare_all(run: &Run, deployed: &Deployed) -> Result<(), String> {
 
 /// Compares a key with its twin, if it has been taken over or restored since the last time.
 fn compare(run: &Run, deployed: &Deployed, key: usize, now_us: u64) -> Result<(), String> {
-    let (history, name) = (&mut run.histories.borrow_mut()[key], &run.keys[key].name);
+    let history = &mut run.histories.borrow_mut()[key];
+    let name = &run.keys[key].name;
     if history.is_compared() {
         return Ok(());
     }

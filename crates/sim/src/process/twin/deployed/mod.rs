@@ -137,7 +137,8 @@ impl Deployed {
     async fn await_grants(&self, run: &Run, nodes: std::ops::Range<usize>, stuck_slot: Option<usize>) {
         for slot in self.slots.iter().filter(|slot| slot.is_none() || **slot != stuck_slot) {
             for node_index in nodes.clone() {
-                let (probe, mut last_reply) = (key_name("probe", *slot), None);
+                let probe = key_name("probe", *slot);
+                let mut last_reply = None;
                 let granted = run.await_grant(node_index, &probe, &mut last_reply);
                 if tokio::time::timeout(RECOVERY_TIMEOUT, granted).await.is_err() {
                     run.fail(format!("node {node_index} grants no lock in slot {slot:?}: {last_reply:?}"));
@@ -176,17 +177,21 @@ async fn run_deployed(
     inject: impl AsyncFnOnce(&Run, &mut Rng) + 'static,
 ) -> Verdicts {
     let run = Rc::new(run);
-    let (world, nodes) = (&run.world, 0..run.node_count + usize::from(has_bystander));
-    let (ticking, mut tick_rng) = (run.clone(), rng.fork());
+    let world = &run.world;
+    let nodes = 0..run.node_count + usize::from(has_bystander);
+    let ticking = run.clone();
+    let mut tick_rng = rng.fork();
     let mut tasks = vec![world.tasks.spawn_local(async move {
         while !ticking.world.is_finished() {
             ms(TICK_MS).await;
             ticking.deployed().deployment.tick(&mut tick_rng);
         }
     })];
-    let (faulty, mut fault_rng) = (run.clone(), rng.fork());
+    let faulty = run.clone();
+    let mut fault_rng = rng.fork();
     tasks.push(world.tasks.spawn_local(async move {
-        let (run, rng) = (&faulty, &mut fault_rng);
+        let run = &faulty;
+        let rng = &mut fault_rng;
         nodes.clone().for_each(|node_index| run.start_node(node_index, true));
         run.deployed().await_grants(run, nodes, None).await;
         ms(START_MS).await;

@@ -80,7 +80,8 @@ struct Faults<'a> {
 
 impl Faults<'_> {
     async fn inject(&self, fault: Fault, rng: &mut Rng) {
-        let (run, master) = (self.run, self.sentinels.master());
+        let run = self.run;
+        let master = self.sentinels.master();
         run.deployed().record_fault(run, fault);
         run.deployed().availability.borrow_mut().begin(Disturbance::Everywhere);
         self.sentinels.servers().begin_lag(master);
@@ -104,7 +105,9 @@ impl Faults<'_> {
     }
 
     async fn fail_master(&self, Fault { failure, aftermath, .. }: Fault, rng: &mut Rng) {
-        let (run, servers, old) = (self.run, self.sentinels.servers(), self.sentinels.master());
+        let run = self.run;
+        let servers = self.sentinels.servers();
+        let old = self.sentinels.master();
         match failure {
             Failure::FollowsEmptyServer => return self.follow_empty_server(rng).await,
             Failure::Restart { keeps_data } => {
@@ -122,7 +125,8 @@ impl Faults<'_> {
         let mut replicas = servers.replicas_of(old);
         rng.shuffle(&mut replicas);
         let mut failed = vec![old];
-        let (mut step_rng, is_forced) = (rng.fork(), failure == Failure::Switchover);
+        let mut step_rng = rng.fork();
+        let is_forced = failure == Failure::Switchover;
         self.fail_over(replicas[0], is_forced, aftermath, rng, async {
             if failure == Failure::TwoCrashes {
                 run.deployed().await_recovery_step(replicas[0], &mut step_rng).await;
@@ -158,7 +162,9 @@ impl Faults<'_> {
         rng: &mut Rng,
         meanwhile: impl Future<Output = ()>,
     ) {
-        let (run, sentinels, old) = (self.run, self.sentinels, self.sentinels.master());
+        let run = self.run;
+        let sentinels = self.sentinels;
+        let old = self.sentinels.master();
         if !is_forced {
             ms(rng.u64(100..1500)).await;
             sentinels.set_down(old, true);
@@ -184,8 +190,10 @@ impl Faults<'_> {
     }
 
     async fn follow_empty_server(&self, rng: &mut Rng) {
-        let (net, master) = (&self.run.world.net, self.sentinels.master());
-        let (servers, replicas) = (self.sentinels.servers(), self.sentinels.servers().replicas_of(master));
+        let net = &self.run.world.net;
+        let master = self.sentinels.master();
+        let servers = self.sentinels.servers();
+        let replicas = self.sentinels.servers().replicas_of(master);
         self.run.trace(|| format!("---- server {master} follows an empty server"));
         // The server at the single address is not used in this run.
         let empty = SINGLE_SERVER;

@@ -35,7 +35,8 @@ pub async fn run_client(run: Rc<Run>, slot: Option<usize>, rng: Rng) {
 
 impl Client {
     async fn hold(&mut self, owner: &str, is_shared: bool) {
-        let (lease, sent_us) = (&LEASE_MS.to_string(), self.run.now_us());
+        let lease = &LEASE_MS.to_string();
+        let sent_us = self.run.now_us();
         let args = [owner, "TTL", lease, "SHARED"];
         let reply = self.call("LOCK.ACQUIRE", &args[..args.len() - usize::from(!is_shared)], false).await;
         let is_granted = matches!(reply, Some(Reply::Integer(_)));
@@ -63,8 +64,10 @@ impl Client {
     }
 
     async fn call(&mut self, name: &str, args: &[&str], keeps_exclusive_lock: bool) -> Option<Reply> {
-        let (run, key) = (&*self.run, &self.key[..]);
-        let (node_index, sent_us) = (self.rng.usize(..run.node_count), run.now_us());
+        let run = &*self.run;
+        let key = &self.key[..];
+        let node_index = self.rng.usize(..run.node_count);
+        let sent_us = run.now_us();
         let command: &Vec<_> = &[name, key].iter().chain(args).map(|word| word.as_bytes().to_vec()).collect();
         let reply = run.connect(node_index)?.call(command).await;
         run.trace_call(node_index, sent_us, command, reply.as_ref());

@@ -105,7 +105,9 @@ impl<'a> SlotMove<'a> {
     }
 
     pub async fn run(mut self, rng: &mut Rng) {
-        let (run, cluster, plan) = (self.faults.run, self.faults.cluster, self.plan);
+        let run = self.faults.run;
+        let cluster = self.faults.cluster;
+        let plan = self.plan;
         if let Some(Trouble::SourceFails(_) | Trouble::TargetFails(_)) = plan.trouble {
             // Any part of the move may be missing on a replica.
             for master in [self.source(), self.target()].into_iter().filter(|_| rng.u8(..3) > 0) {
@@ -137,7 +139,9 @@ impl<'a> SlotMove<'a> {
     }
 
     fn trace(&self, step: &str) {
-        let (slot, source, target) = (self.plan.slot, self.source(), self.target());
+        let slot = self.plan.slot;
+        let source = self.source();
+        let target = self.target();
         self.faults.run.trace(|| format!("---- slot {slot}, from server {source} to {target}: {step}"));
     }
 
@@ -157,7 +161,9 @@ impl<'a> SlotMove<'a> {
 
     /// The source pauses, the target takes the slot with all its keys, and the source resumes when it knows that.
     async fn move_atomically(&mut self, rng: &mut Rng) {
-        let (run, cluster, MovePlan { slot, trouble, .. }) = (self.faults.run, self.faults.cluster, self.plan);
+        let run = self.faults.run;
+        let cluster = self.faults.cluster;
+        let MovePlan { slot, trouble, .. } = self.plan;
         let source = self.source();
         let mut pause_ms = rng.u64(..10);
         if trouble == Some(Trouble::Stall) {
@@ -181,7 +187,8 @@ impl<'a> SlotMove<'a> {
     }
 
     async fn move_key_by_key(&mut self, rng: &mut Rng) {
-        let (cluster, MovePlan { slot, trouble, .. }) = (self.faults.cluster, self.plan);
+        let cluster = self.faults.cluster;
+        let MovePlan { slot, trouble, .. } = self.plan;
         self.opened_us = self.faults.run.now_us();
         self.moved_keys.clear();
         for server in cluster.servers().all.clone() {
@@ -208,7 +215,8 @@ impl<'a> SlotMove<'a> {
     }
 
     async fn open(&self, rng: &mut Rng) {
-        let (cluster, slot) = (self.faults.cluster, self.plan.slot);
+        let cluster = self.faults.cluster;
+        let slot = self.plan.slot;
         self.trace("open");
         cluster.inform(self.target());
         cluster.set_open(self.target(), slot, Some(OpenSlot::Importing(self.source())));
@@ -228,7 +236,9 @@ impl<'a> SlotMove<'a> {
     }
 
     async fn stand_still(&mut self, rng: &mut Rng) {
-        let (run, cluster, slot) = (self.faults.run, self.faults.cluster, self.plan.slot);
+        let run = self.faults.run;
+        let cluster = self.faults.cluster;
+        let slot = self.plan.slot;
         self.disturb(Disturbance::Stall(slot));
         if self.plan.trouble == Some(Trouble::Timeout)
             && let Some(key) = rng.choice(cluster.keys(self.source(), slot))
@@ -267,7 +277,8 @@ impl<'a> SlotMove<'a> {
     }
 
     async fn finish(&mut self, rng: &mut Rng) {
-        let (cluster, slot) = (self.faults.cluster, self.plan.slot);
+        let cluster = self.faults.cluster;
+        let slot = self.plan.slot;
         self.migrate_keys(usize::MAX, rng).await;
         self.trace("finished");
         cluster.claim(self.plan.to, slot);
@@ -276,7 +287,8 @@ impl<'a> SlotMove<'a> {
     }
 
     async fn abandon(&mut self, rng: &mut Rng) {
-        let (cluster, slot) = (self.faults.cluster, self.plan.slot);
+        let cluster = self.faults.cluster;
+        let slot = self.plan.slot;
         self.disturb(Disturbance::Slot(slot));
         self.excuse_if_unseen();
         self.trace("the source is stable");
@@ -294,14 +306,17 @@ impl<'a> SlotMove<'a> {
 
     /// The next master of a source that fails can have an older copy of any key, or be given one by the recovery.
     fn excuse_stale_copies(&self) {
-        let (run, slot) = (self.faults.run, self.plan.slot);
+        let run = self.faults.run;
+        let slot = self.plan.slot;
         let names = run.keys.iter().map(|key| key.name.as_bytes().to_vec());
         run.deployed().stale_copies.borrow_mut().add(names.filter(|name| slot_of(name) == slot));
     }
 
     /// Call it when the source stops to redirect. The nodes know of a move that one of their polls or redirects has shown.
     fn excuse_if_unseen(&self) {
-        let (run, cluster, slot) = (self.faults.run, self.faults.cluster, self.plan.slot);
+        let run = self.faults.run;
+        let cluster = self.faults.cluster;
+        let slot = self.plan.slot;
         let redirected_us = |server| run.world.net.peek(server, |server| server.first_redirects_us.get(&slot).copied());
         let redirects_us = cluster.servers().all.clone().filter_map(redirected_us);
         let seen_us = redirects_us.map(|at_us| at_us + reaction_ms(run) * 1000);

@@ -57,7 +57,9 @@ fn run(load: Load, style: WaitStyle, seed: u64) -> Run {
     let mut run = Run { grants: vec![0; load.clients], ..Run::default() };
     // The time, whether it is an attempt, the attempts of its client so far, and the client.
     let mut events: BinaryHeap<_> = (0..load.clients).map(|client| Reverse((1, true, 0, client))).collect();
-    let (mut free_since, mut kept_until, mut calls) = (0, 0, vec![0; load.clients]);
+    let mut free_since = 0;
+    let mut kept_until = 0;
+    let mut calls = vec![0; load.clients];
     let mut asked_at = vec![1; load.clients];
     while let Some(Reverse((ms, is_attempt, attempts, client))) = events.pop() {
         let ask_again = |events: &mut BinaryHeap<_>, calls: &mut Vec<u64>| {
@@ -123,7 +125,8 @@ fn short_holds_in_a_loop_keep_most_of_their_rate_and_starve_nobody() {
     });
     for sleep_ms in [(10, 12), (100, 102), (250, 252), (1, 200), (50, 250), (100, 300)] {
         compare(Load { loop_until_ms: 60_000, attempts_max: u32::MAX, sleep_ms, ..LOAD }, 10, |redis, ordered| {
-            let (grants, longest_wait_ms) = (ordered.total(), ordered.longest_wait_ms);
+            let grants = ordered.total();
+            let longest_wait_ms = ordered.longest_wait_ms;
             assert!(100 * grants >= 80 * redis.total(), "{sleep_ms:?}: {grants} of {}", redis.total());
             assert!(longest_wait_ms < 3500, "{sleep_ms:?}: {longest_wait_ms} ms");
             assert!(ordered.jain_index() > 0.9, "{sleep_ms:?}: {:?}", ordered.grants);
@@ -170,7 +173,9 @@ fn run_burst(burst: Burst, style: WaitStyle, seed: u64) -> (usize, usize) {
         (0..burst.clients).map(|client| 1 + random(client.to_string()) % burst.spread_ms).collect();
     let mut events: BinaryHeap<_> =
         arrivals.iter().zip(0..).map(|(ms, client)| Reverse((*ms, true, 0, client))).collect();
-    let (mut gave_up, mut passes, mut latest_arrival) = (0, 0, 0);
+    let mut gave_up = 0;
+    let mut passes = 0;
+    let mut latest_arrival = 0;
     while let Some(Reverse((ms, is_attempt, attempts, client))) = events.pop() {
         let arrival: u64 = arrivals[client];
         if !is_attempt {

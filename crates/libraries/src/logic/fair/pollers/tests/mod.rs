@@ -32,7 +32,8 @@ impl Lock {
     fn attempt(&mut self, name: &str, ms: u64) -> bool {
         let process_hash = name.split_once(':').map_or(0, |(process, _)| hash_token(process.as_bytes()));
         let id = ContenderId { process_hash, ..ContenderId::new(name.as_bytes(), None) };
-        let (queue, now) = (&mut self.queue, at(ms));
+        let queue = &mut self.queue;
+        let now = at(ms);
         let first_attempt = self.first_attempts.get(name).copied();
         let contender = Contender { id, first_attempt, has_retried: queue.get(id.token_hash).is_some() };
         let turn = queue.turn(&contender, now);
