@@ -194,6 +194,14 @@ impl Collector for MetricsSnapshot {
             family(encoder, name, help, label, counts.iter().map(|&(value, count)| (value, ConstCounter::new(count))))?;
         }
         self.encode_circuit_breakers(encoder)?;
+        self.encode_durations(encoder)?;
+        self.encode_master_gauges(encoder)
+    }
+}
+
+impl MetricsSnapshot {
+    fn encode_durations(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let stats = &self.lock_metrics;
         for (name, help, DurationHistogram { sum_seconds, count, buckets }) in [
             ("lock_acquisition_duration_seconds", "Time from request to grant", &stats.acquire_latency),
             ("lock_wait_seconds", "Time from the first attempt to the grant or the last attempt", &stats.wait_time),
@@ -203,11 +211,9 @@ impl Collector for MetricsSnapshot {
             let mut histogram = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
             histogram.encode_histogram::<NoLabelSet>(*sum_seconds, *count, buckets, None)?;
         }
-        self.encode_master_gauges(encoder)
+        Ok(())
     }
-}
 
-impl MetricsSnapshot {
     fn encode_master_gauges(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         for (name, help, read) in UPSTREAM_HEALTH_GAUGES {
             self.encode_master_gauge(encoder, name, help, &read)?;

@@ -109,6 +109,14 @@ fn ask_about_many_locks(ask: &mut impl Ask) {
     }
 }
 
+fn take_a_lock_of_each_kind(ann: &mut Wire) {
+    ann.run("LOCK.ACQUIRE orders:1 ann TTL 600000 META text");
+    ann.call(&["LOCK.ACQUIRE", "bytes\u{0}", "ann", "TTL", "600000"]);
+    ann.run("SET lock:old host-1");
+    ann.run("LOCK.ACQUIRE readers ann SHARED TTL 600000");
+    ann.run("LOCK.ACQUIRE pool ann LIMIT 2 TTL 600000");
+}
+
 #[test]
 fn the_server_answers_as_the_file_says() {
     let file = OpenApiSpec::read();
@@ -119,11 +127,7 @@ fn the_server_answers_as_the_file_says() {
     let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(config));
     let admin = Admin::of(&lockgate);
     let mut ann = lockgate.wire();
-    ann.run("LOCK.ACQUIRE orders:1 ann TTL 600000 META text");
-    ann.call(&["LOCK.ACQUIRE", "bytes\u{0}", "ann", "TTL", "600000"]);
-    ann.run("SET lock:old host-1");
-    ann.run("LOCK.ACQUIRE readers ann SHARED TTL 600000");
-    ann.run("LOCK.ACQUIRE pool ann LIMIT 2 TTL 600000");
+    take_a_lock_of_each_kind(&mut ann);
     let _waiting = [enqueue(&lockgate, "bob"), enqueue(&lockgate, "cat")];
     let token = [("authorization", "Bearer s3cret")];
     let mut asked = BTreeSet::new();

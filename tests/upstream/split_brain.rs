@@ -21,6 +21,16 @@ enum Step {
     Healed(i64),
 }
 
+/// `master` is a host and a port, with a space between them.
+fn start_remote_replica(master: &str) -> RedisServer {
+    let arguments = ["--bind", &format!("127.0.0.1 {REMOTE_IP}"), "--protected-mode", "no", "--replicaof", master];
+    let replica = RedisServer::start_with(ServerKind::Redis70, &arguments);
+    eventually("the replica follows", || {
+        replica.wire().run("INFO replication").text().contains("master_link_status:up").then_some(())
+    });
+    replica
+}
+
 #[test]
 fn two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences() {
     run_in_namespace("two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences", || {
@@ -29,13 +39,7 @@ fn two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences() {
         let (step, steps) = channel::<Step>();
         let other = spawn_on_remote_host(move || {
             let of_master = format!("{LOCAL_IP} {}", reported.recv().unwrap());
-            let replica = RedisServer::start_with(
-                ServerKind::Redis70,
-                &["--bind", &format!("127.0.0.1 {REMOTE_IP}"), "--protected-mode", "no", "--replicaof", &of_master],
-            );
-            eventually("the replica follows", || {
-                replica.wire().run("INFO replication").text().contains("master_link_status:up").then_some(())
-            });
+            let replica = start_remote_replica(&of_master);
             let virtual_ip = Relay::start(of_master.replace(' ', ":").parse().unwrap());
             let south = Lockgate::serve(&["--upstream", &virtual_ip.url()], None);
             let mut bob = south.wire();

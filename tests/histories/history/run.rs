@@ -218,14 +218,14 @@ impl Run {
             supports_transfer: !observer.run("LOCK.FORCE").text().contains("unknown command"),
         });
         std::thread::scope(|scope| {
+            let world = &world;
             let client = |node| Client::new(&self.recorder, &node_addrs, node, deadline);
-            scope.spawn(|| self.observe_keys(&world, &all_keys, &stop_observers));
+            scope.spawn(|| self.observe_keys(world, &all_keys, &stop_observers));
             for node in 0..2 {
-                let client = client(node);
-                let world = &world;
                 let stop_observers = &stop_observers;
-                scope.spawn(move || observers::run_ticks(world, client, node, stop_observers));
-                let client = Client::new(&self.recorder, &node_addrs, node, deadline);
+                let ticking = client(node);
+                scope.spawn(move || observers::run_ticks(world, ticking, node, stop_observers));
+                let client = client(node);
                 let rng = self.rng(50 + node as u64);
                 // `LOCK.POSITION` makes the node read the key, which would mask a lost wake-up.
                 if self.variant.profile != WorkloadProfile::Quiet {
@@ -234,7 +234,7 @@ impl Run {
             }
             let clients = (0..self.variant.client_count()).map(|number| {
                 let workload_client = WorkloadClient {
-                    workload: Arc::clone(&world),
+                    workload: Arc::clone(world),
                     number,
                     rng: self.rng(100 + number as u64),
                     client: client(number % 2),
@@ -246,7 +246,6 @@ impl Run {
             });
             let mut clients: Vec<_> = clients.collect();
             clients.extend((0..modes::CLIENT_COUNT).map(|number| {
-                let world = &world;
                 let client = client(number % 2);
                 let rng = self.rng(200 + number as u64);
                 scope.spawn(move || modes::run_rounds(world, client, rng))

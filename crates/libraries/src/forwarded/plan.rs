@@ -56,14 +56,7 @@ impl ReadPlanner<'_, '_> {
             true => self.reads_of_hold(&own, self.context.source.rules().has_long_locks(name)),
             false => (KeyRead::Nothing, KeyRead::Nothing),
         };
-        // A script is read before anyway, unless the key is known to be held.
-        let may_take_default_key = || {
-            command.taking_of(name) == Some(Taking::IfAbsent)
-                && self.context.source.rules().is_declared_by_default(name)
-        };
-        if hold_evidence == Some(HoldEvidence::Created)
-            || (hold_evidence == Some(HoldEvidence::Exists) && may_take_default_key())
-        {
+        if self.needs_earlier_expiry(name, hold_evidence) {
             before = before.max(KeyRead::Expiry);
         }
         if has_script_holder || (has_pollers && !own.exists) {
@@ -101,6 +94,19 @@ impl ReadPlanner<'_, '_> {
             hold_evidence,
         };
         (is_recorded || after > KeyRead::Nothing).then(|| (key(), interest))
+    }
+
+    /// A script is read before anyway, unless the key is known to be held.
+    #[inline]
+    fn needs_earlier_expiry(&self, name: &[u8], hold_evidence: Option<HoldEvidence>) -> bool {
+        match hold_evidence {
+            Some(HoldEvidence::Created) => true,
+            Some(HoldEvidence::Exists) => {
+                self.context.command.taking_of(name) == Some(Taking::IfAbsent)
+                    && self.context.source.rules().is_declared_by_default(name)
+            }
+            _ => false,
+        }
     }
 
     #[inline]

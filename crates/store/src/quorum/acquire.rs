@@ -67,9 +67,7 @@ impl<'a> QuorumKey<'a> {
             let result = self.end_hold_and_write(TargetHold::FreeKey, is_lock, Some(&next), Some(turn)).await;
             if let Some(grant) = result.grant {
                 if ahead.is_none() {
-                    let has_waiters = self.key_guard.state().best_local_waiter.is_some() || waiters.best().is_some();
-                    let registered = self.key_guard.set_best_waiter(waiters.best());
-                    return Ok(AcquireScriptReply::Granted(grant, has_waiters.then_some(registered)));
+                    return Ok(self.grant_to_requester(grant, &waiters));
                 }
                 let recipient = waiters.grant_to_best(grant);
                 if may_queue {
@@ -114,6 +112,12 @@ impl<'a> QuorumKey<'a> {
             let registered = may_queue.then(|| self.register_if_best(Some(requester)));
             return Ok(AcquireScriptReply::Refused(holder, registered, arrival_us));
         }
+    }
+
+    fn grant_to_requester(&mut self, grant: Grant, waiters: &GrantCandidates) -> AcquireScriptReply {
+        let has_waiters = self.key_guard.state().best_local_waiter.is_some() || waiters.best().is_some();
+        let registered = self.key_guard.set_best_waiter(waiters.best());
+        AcquireScriptReply::Granted(grant, has_waiters.then_some(registered))
     }
 
     /// Returns the turn of an attempt, which registers on the masters what `acquire` records as this node's best waiter.

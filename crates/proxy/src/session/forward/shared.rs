@@ -126,20 +126,17 @@ impl SharedForwarder<'_> {
                 self.send_span(cx, run)?;
                 return self.wait_for_reply_window(cx);
             }
-            let limits = if limits.is_unauthenticated {
-                limits_for_discovery(client, limits, &bytes[run.end..])
-            } else {
-                limits
-            };
-            let frame = match self.scanner.scan_command(&bytes[run.end..], &limits) {
+            let rest = &bytes[run.end..];
+            let limits = if limits.is_unauthenticated { limits_for_discovery(client, limits, rest) } else { limits };
+            let frame = match self.scanner.scan_command(rest, &limits) {
                 Ok(Some(frame)) => frame,
-                Ok(None) if bytes.len() - run.end > BIG_REQUEST_BYTES || self.big_request_acl.is_pending() => {
+                Ok(None) if rest.len() > BIG_REQUEST_BYTES || self.big_request_acl.is_pending() => {
                     break self.on_incomplete_big_request(cx, run);
                 }
                 Ok(None) => break Ok(()),
                 Err(error) => break Err(Interruption::ProtocolError(error).into()),
             };
-            let command = &bytes[run.end..run.end + frame.len];
+            let command = &rest[..frame.len];
             let is_canonical = is_canonical_frame(&frame)
                 && !runs_all_serially
                 && unsent.is_none_or(|unsent| !unsent.must_wait(command));

@@ -16,6 +16,9 @@ use lockgate_upstream::link::{BACKLOG_MAX_BYTES, Link};
 use lockgate_upstream::links::pools::{Lane, LinkPool};
 use lockgate_upstream::links::{LinkAvailability, NoLinkError, ServerLinks};
 
+/// The error is the reply for each command that has waited for the link.
+type LinkOrReply = Result<Rc<Link>, Vec<u8>>;
+
 /// Tracks which of the shared upstream links carries a session's commands.
 pub struct SharedLinks {
     master: Rc<ServerLinks>,
@@ -120,14 +123,14 @@ impl SharedLinks {
         }
     }
 
-    /// Waits for an open link of the present lane. `Ok(Err(_))` is the reply for each command that has waited in vain.
+    /// Waits for an open link of the present lane.
     #[inline]
     pub(super) fn poll_link(
         &mut self,
         cx: &mut Context<'_>,
         client: &Client,
         auth: &SessionAuth,
-    ) -> Poll<Result<Result<Rc<Link>, Vec<u8>>, Disconnected>> {
+    ) -> Poll<Result<LinkOrReply, Disconnected>> {
         Poll::Ready(match ready!(self.poll_pool(cx)) {
             Ok(link) => {
                 client.mark_servers_used();
