@@ -173,8 +173,11 @@ impl Pair {
         authorize_with_reported_keys(user, catalog, request, ReportedKeys::parse(&reply).as_ref())
     }
 
-    /// Whether this is a command on which the server is known to decide differently, for a user that is limited to some databases.
+    /// Whether the server is known to miss a key of this command, or the database for a user that is limited to some.
     fn is_known_to_differ(&self, name: &[u8], args: &[&[u8]]) -> bool {
+        if server_misses_a_destination(args) {
+            return true;
+        }
         if !self.is_valkey_910 || !valkey_910::skips_selected_database(args) {
             return false;
         }
@@ -382,7 +385,7 @@ fn keys_are_those_that_the_server_finds(kind: ServerKind) {
                 Reply::Error(_) => Vec::new(),
                 other => panic!("{other:?}"),
             };
-            if catalog.command(id).accepts_arg_count(args.len()) {
+            if catalog.command(id).accepts_arg_count(args.len()) && !server_misses_a_destination(&args) {
                 let ours: Vec<_> = catalog
                     .command(id)
                     .keys(&args)
@@ -396,6 +399,16 @@ fn keys_are_those_that_the_server_finds(kind: ServerKind) {
             }
         }
     });
+}
+
+/// Lockgate checks these keys all the same, which `a_destination_that_the_key_specifications_miss_is_checked` tests.
+fn server_misses_a_destination(args: &[&[u8]]) -> bool {
+    let is_store = |arg: &&&[u8]| arg.eq_ignore_ascii_case(b"store") || arg.eq_ignore_ascii_case(b"storedist");
+    match args[0].to_ascii_lowercase().as_slice() {
+        b"pfmerge" => args.len() == 2,
+        b"sort" | b"georadius" | b"georadiusbymember" => args.iter().filter(is_store).count() > 1,
+        _ => false,
+    }
 }
 
 /// Converts a key and its `COMMAND GETKEYSANDFLAGS` flags to the permission that it needs.

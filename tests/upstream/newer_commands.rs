@@ -229,7 +229,7 @@ fn an_exec_that_the_node_refuses_leaves_no_watch_to_the_next_client() {
 #[test]
 fn a_destination_that_the_key_specifications_miss_is_checked() {
     let server = RedisServer::start();
-    let node = start_node(&server.url(), TEAM_USERS);
+    let node = start_node(&server.url(), &TEAM_USERS.replace("inbox:*", "get"));
     let mut team = log_in_as_team(&node);
     for line in [
         "GEORADIUS team:g 50 50 1 km STORE team:x STORE {}:x",

@@ -45,6 +45,14 @@ impl KeyArgs {
         self.keys.push(KeyArg { arg_index, permission });
     }
 
+    pub(crate) fn add_missing(&mut self, other: &KeyArgs) {
+        for key in other.as_slice() {
+            if !self.keys.contains(key) {
+                self.keys.push(*key);
+            }
+        }
+    }
+
     /// Gives `permission` to each key that was found without one.
     pub(crate) fn assume_permission(&mut self, permission: KeyPermission) {
         for key in self.keys.iter_mut().filter(|key| key.permission == KeyPermission::NONE) {

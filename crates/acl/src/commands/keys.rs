@@ -195,10 +195,12 @@ impl KeyFinder {
             fits_specs &= spec.collect_keys(args, &mut listed).is_ok();
         }
         // A specification finds the first `STORE`, and the command writes to the last.
-        if let (true, Some(finder @ CustomKeyFinder::GeoRadius)) = (fits_specs, self.custom_finder)
-            && !finder.find(args, &mut listed)
-        {
-            listed.mark_incomplete();
+        if let (true, Some(finder @ CustomKeyFinder::GeoRadius)) = (fits_specs, self.custom_finder) {
+            let mut used = KeyArgs::default();
+            if !finder.find(args, &mut used) {
+                listed.mark_incomplete();
+            }
+            listed.add_missing(&used);
         }
         if !self.has_keys() || (fits_specs && (self.custom_finder.is_some() || !self.is_partial)) {
             return listed;
