@@ -1,14 +1,16 @@
 //! Whatever a client has set up on its connection either outlives the master, or the connection is closed.
 
+use std::time::Duration;
+
 use crate::client_scripts::await_master;
 use lockgate_testkit::deployment::Deployment;
 use lockgate_testkit::upstream::{Failure, Upstream, UpstreamKind};
-use lockgate_testkit::{Reply, TIMEOUT, Wire};
+use lockgate_testkit::{Reply, TIMEOUT, Wire, eventually};
 
 const LIBRARY: &str = "#!lua name=l\nredis.register_function('f', function() return 8 end)";
 
 /// `{b}` is in a slot of the master that fails.
-fn state_holds_or_closes(upstream: Upstream, fail: impl FnOnce(&mut Upstream)) {
+fn state_holds_or_closes(upstream: Upstream, failure: Failure) {
     let mut deployment = Deployment::start(upstream, 1, "");
     deployment.await_first_grants();
     let node = &deployment.nodes[0];
@@ -26,7 +28,11 @@ fn state_holds_or_closes(upstream: Upstream, fail: impl FnOnce(&mut Upstream)) {
     let mut tracker = client_after(&["CLIENT TRACKING ON", "GET {b}data"]);
     let mut subscriber = client_after(&["SSUBSCRIBE {b}news"]);
 
-    fail(&mut deployment.upstream);
+    let kind = deployment.upstream.kind();
+    match kind {
+        UpstreamKind::OneServer | UpstreamKind::Quorum => deployment.upstream.master_mut().restart_empty(),
+        _ => deployment.upstream.fail(failure),
+    }
     let node = &deployment.nodes[0];
     await_master(node, &deployment.upstream);
 
@@ -41,39 +47,46 @@ fn state_holds_or_closes(upstream: Upstream, fail: impl FnOnce(&mut Upstream)) {
     let _ = watcher.try_send(b"MULTI\r\nSET {b}watched 1\r\nEXEC\r\nQUIT\r\n");
     watcher.read_until_closed(TIMEOUT).unwrap();
     assert_eq!(named.run("EXISTS {b}watched"), Reply::Int(0), "nobody has watched the key on the new master");
-    assert_told_or_closed(&mut tracker, "invalidate");
-    assert_told_or_closed(&mut subscriber, "sunsubscribe");
+    assert_invalidated_or_closed(&mut tracker);
+    if kind == UpstreamKind::Cluster && matches!(failure, Failure::Planned) {
+        eventually("the subscription follows its slot", || {
+            named.run("SPUBLISH {b}news later");
+            subscriber.try_frame(Duration::from_millis(100)).ok().filter(|frame| frame.ends_with(b"later\r\n"))
+        });
+    } else {
+        assert_eq!(subscriber.read_until_closed(TIMEOUT), Ok(Vec::new()));
+    }
 }
 
 #[track_caller]
-fn assert_told_or_closed(client: &mut Wire, push: &str) {
+fn assert_invalidated_or_closed(client: &mut Wire) {
     match client.try_frame(TIMEOUT) {
-        Ok(frame) => assert!(String::from_utf8_lossy(&frame).contains(push), "{}", frame.escape_ascii()),
+        Ok(frame) => assert!(String::from_utf8_lossy(&frame).contains("invalidate"), "{}", frame.escape_ascii()),
         Err(_) => assert_eq!(client.read_until_closed(TIMEOUT), Ok(Vec::new())),
     }
 }
 
 #[test]
 fn through_the_restart_of_one_server() {
-    state_holds_or_closes(Upstream::start(UpstreamKind::OneServer), |upstream| upstream.master_mut().restart_empty());
+    state_holds_or_closes(Upstream::start(UpstreamKind::OneServer), Failure::EmptyRestart);
 }
 
 #[test]
 fn through_the_restart_of_the_data_master_of_a_quorum() {
-    state_holds_or_closes(Upstream::start(UpstreamKind::Quorum), |upstream| upstream.master_mut().restart_empty());
+    state_holds_or_closes(Upstream::start(UpstreamKind::Quorum), Failure::EmptyRestart);
 }
 
 #[test]
 fn through_the_restart_of_a_master_of_a_cluster() {
-    state_holds_or_closes(Upstream::start(UpstreamKind::Cluster), |upstream| upstream.fail(Failure::EmptyRestart));
+    state_holds_or_closes(Upstream::start(UpstreamKind::Cluster), Failure::EmptyRestart);
 }
 
 #[test]
 fn through_a_failover_with_sentinel() {
-    state_holds_or_closes(Upstream::for_failovers(UpstreamKind::Sentinel), |upstream| upstream.fail(Failure::Planned));
+    state_holds_or_closes(Upstream::for_failovers(UpstreamKind::Sentinel), Failure::Planned);
 }
 
 #[test]
 fn through_a_failover_in_a_cluster() {
-    state_holds_or_closes(Upstream::for_failovers(UpstreamKind::Cluster), |upstream| upstream.fail(Failure::Planned));
+    state_holds_or_closes(Upstream::for_failovers(UpstreamKind::Cluster), Failure::Planned);
 }

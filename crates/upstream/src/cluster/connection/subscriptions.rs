@@ -309,15 +309,9 @@ impl Subscriptions {
         let was_in_use = !subscription.is_closed.replace(true);
         self.links.borrow_mut().retain(|other| !Rc::ptr_eq(other, subscription));
         subscription.state_changed.notify_one();
-        if !was_in_use || subscription.kind == PubSubLink::Keyspace {
-            return;
-        }
-        if subscription.kind != PubSubLink::Shard {
-            return self.out.mark_broken();
-        }
-        let channels: Vec<Vec<u8>> = self.channels_of(SubscriptionKind::Shard).iter().cloned().collect();
-        for channel in channels {
-            self.clone().resubscribe_shard_channel(channel).await;
+        // The client learns of a gap in its messages only from the end of its connection.
+        if was_in_use && subscription.kind != PubSubLink::Keyspace {
+            self.out.mark_broken();
         }
     }
 
