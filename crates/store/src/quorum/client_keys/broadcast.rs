@@ -40,7 +40,7 @@ pub(super) fn broadcast_command<'a>(
     Box::pin(async move {
         let mut guards = quorum.shared.key_mutexes.lock_all(keys).await?;
         let total = quorum.masters.count();
-        let only_deletes = is_delete_command(command);
+        let kind = CommandKind::of(plan.with_text.as_deref().unwrap_or(command));
         // A lock is free once some masters have run its delete. On the others, that can arrive after the next holder's value.
         let conditional = conditional_delete_request(command, keys, &plan.held_digests);
         // While a master may have lost a lock, a value on a minority can be what is left of it.
@@ -77,11 +77,11 @@ pub(super) fn broadcast_command<'a>(
         if let Some(index) = last_to_reply.get() {
             keys.iter().take(MAX_NOTIFIED_KEYS).for_each(|key| notify_waiting_nodes(&quorum, index, key));
         }
-        let outcome = majority_reply(&replies, total, only_deletes);
+        let outcome = majority_reply(&replies, total, kind);
         // The client's command may have overwritten the lock value that this node wrote.
         guards.iter_mut().for_each(|guard| guard.state().last_written_value = None);
         match (&outcome, guards.first_mut()) {
-            (Some(outcome), Some(guard)) if !only_deletes && keys.len() == 1 => {
+            (Some(outcome), Some(guard)) if kind != CommandKind::Delete && keys.len() == 1 => {
                 let key = guard.key.clone();
                 let differs = replies.iter().any(|reply| reply != outcome);
                 let outcome = outcome.clone();
@@ -121,15 +121,33 @@ fn script_tokens(command: &[u8]) -> Vec<Vec<u8>> {
     args(command).skip(4).filter(|arg| is_script && is_token(arg)).map(<[u8]>::to_vec).collect()
 }
 
-/// Whether `command` only deletes keys. A delete cannot grant a lock, so it is safe to assume that a silent master had the key.
-fn is_delete_command(command: &[u8]) -> bool {
-    let name = args(command).next().unwrap_or_default().to_ascii_lowercase();
-    matches!(name.as_slice(), b"del" | b"unlink" | b"getdel" | b"delex" | b"delifeq")
+/// What a silent master can mean for a command's result.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CommandKind {
+    /// A delete cannot grant a lock, so it is safe to assume that a silent master had the key.
+    Delete,
+    /// A script that reads a lease's remaining time, which a library returns as its refusal. No two masters need agree on that time.
+    TimedScript,
+    Other,
+}
+
+impl CommandKind {
+    fn of(command: &[u8]) -> Self {
+        let mut words = args(command);
+        let name = words.next().unwrap_or_default().to_ascii_lowercase();
+        let reads_time = |text: &[u8]| text.windows(4).any(|part| part.eq_ignore_ascii_case(b"pttl"));
+        match name.as_slice() {
+            b"del" | b"unlink" | b"getdel" | b"delex" | b"delifeq" => Self::Delete,
+            b"eval" if words.next().is_some_and(reads_time) => Self::TimedScript,
+            _ => Self::Other,
+        }
+    }
 }
 
 /// Returns the reply on which a majority of the `total` masters agrees, or `None` if `replies` has no such majority.
-fn majority_reply(replies: &[Vec<u8>], total: usize, is_delete: bool) -> Option<Vec<u8>> {
+fn majority_reply(replies: &[Vec<u8>], total: usize, kind: CommandKind) -> Option<Vec<u8>> {
     let majority = total / 2 + 1;
+    let is_delete = kind == CommandKind::Delete;
     let silent = if is_delete { total - replies.len() } else { 0 };
     if replies.len() < majority {
         return None;
@@ -141,8 +159,10 @@ fn majority_reply(replies: &[Vec<u8>], total: usize, is_delete: bool) -> Option<
     if let Some(mut numbers) = replies.iter().map(|reply| number(reply)).collect::<Option<Vec<i64>>>() {
         numbers.sort_unstable_by_key(|number| std::cmp::Reverse(*number));
         let reached = numbers[majority - silent.min(majority - 1) - 1];
-        // The result is undecided if the masters that did not reply could still raise the majority's number.
+        // The result is undecided if the masters that did not reply could still raise the majority's number. 0 and 1 are no and yes.
+        let is_time = kind == CommandKind::TimedScript && reached > 1;
         if !is_delete
+            && !is_time
             && numbers.len() < total
             && numbers[majority - (total - numbers.len()).min(majority - 1) - 1] != reached
         {
@@ -160,22 +180,28 @@ fn majority_reply(replies: &[Vec<u8>], total: usize, is_delete: bool) -> Option<
 
 #[cfg(test)]
 mod tests {
+    use super::CommandKind::{Delete, Other, TimedScript};
+
     #[test]
     fn the_majority_reply_is_returned() {
-        let decide = |replies: &[&str], is_delete| {
+        let decide = |replies: &[&str], kind| {
             let replies: Vec<Vec<u8>> = replies.iter().map(|reply| format!("{reply}\r\n").into_bytes()).collect();
-            super::majority_reply(&replies, 3, is_delete)
-                .map(|reply| String::from_utf8_lossy(&reply).trim_end().to_owned())
+            super::majority_reply(&replies, 3, kind).map(|reply| String::from_utf8_lossy(&reply).trim_end().to_owned())
         };
-        let majority_reply = |replies: &[&str]| decide(replies, false);
+        let majority_reply = |replies: &[&str]| decide(replies, Other);
         let some = |text: &str| Some(text.to_owned());
         assert_eq!(majority_reply(&[":1", ":0", ":1"]), some(":1"));
         assert_eq!(majority_reply(&[":1", ":0", ":0"]), some(":0"), "only a minority had the key");
-        assert_eq!(decide(&[":1", ":0"], true), some(":1"), "the silent master may have had the key");
+        assert_eq!(decide(&[":1", ":0"], Delete), some(":1"), "the silent master may have had the key");
         assert_eq!(majority_reply(&[":1", ":0"]), None, "a silent master does not count for a grant");
         assert_eq!((majority_reply(&[":1", ":1"]), majority_reply(&[":0", ":0"])), (some(":1"), some(":0")));
-        assert_eq!((majority_reply(&["+OK", "$-1"]), decide(&["+OK", "$-1"], true)), (None, some("+OK")));
+        assert_eq!((majority_reply(&["+OK", "$-1"]), decide(&["+OK", "$-1"], Delete)), (None, some("+OK")));
         assert_eq!(majority_reply(&[":1"]), None);
+        assert_eq!(majority_reply(&[":900", ":899"]), None);
+        assert_eq!(decide(&[":900", ":899"], TimedScript), some(":899"));
+        for grant in [":0", ":1", "$-1"] {
+            assert_eq!(decide(&[":900", grant], TimedScript), None, "{grant}");
+        }
         assert_eq!(majority_reply(&["$1\r\na", "$-1", "$1\r\na"]), some("$1\r\na"));
         assert_eq!(majority_reply(&["+OK", "-OOM no", "+OK"]), some("+OK"));
         assert_eq!(majority_reply(&["-NOSCRIPT no", "-NOSCRIPT no", ":1"]), some("-NOSCRIPT no"));
