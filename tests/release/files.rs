@@ -215,6 +215,9 @@ fn record_data_folder_and_export(release: &Release, released: &Build) {
     stop(node);
     copy_folder(folder.path(), &release.fixtures().path("data-folder"));
     let node = serve_embedded(released, folder.path());
+    lockgate_testkit::eventually("the node takes over the stored leases", || {
+        (node.wire3().run("LOCK.INFO lock:plain").field("node") != Reply::Nil).then_some(())
+    });
     release.fixtures().write_json("data-folder.json", &keyspace::describe_locks(release, Topology::Single, &node));
     stop(node);
 }
