@@ -33,7 +33,18 @@ const KINDS: &[(Kind, &[&str])] = &[
     (Kind::NoScript, &["noscript"]),
     (Kind::Unavailable, &["unavailable "]),
     (Kind::SplitKeys, &["tryagain", "during rehashing of slot", "non local key"]),
-    (Kind::NotServing, &["loading redis", "is loading", "clusterdown", "cluster is down", "read only replica"]),
+    (
+        Kind::NotServing,
+        &[
+            "loading redis",
+            "is loading",
+            "clusterdown",
+            "cluster is down",
+            "read only replica",
+            "masternotfound",
+            "too many cluster redirections",
+        ],
+    ),
     (
         Kind::Gone,
         &["is not held", "locknotownederror", "illegalmonitorstate", "missing lock for job", "missing key for job"],
@@ -45,6 +56,9 @@ const KINDS: &[(Kind, &[&str])] = &[
             "connectionerror",
             "connectionexception",
             "connection is closed",
+            "aborted due to connection close",
+            // ioredis asks the next Sentinel at each reconnect, and says this when it starts over.
+            "all sentinels are unreachable",
             "connection refused",
             "connection reset",
             "closedchannelexception",

@@ -51,7 +51,10 @@ pub fn compare(topology: UpstreamKind) {
 
 fn run_on_redis_alone(topology: UpstreamKind, drivers: &Drivers) -> Run {
     let mut upstream = start_upstream(topology);
-    let programs = start_programs(drivers, mode_for(topology), &addresses_in(&upstream.url()), "direct");
+    // BullMQ's flows send a script's digest in a transaction, and its cluster client never loads it again after a restart.
+    let clients: Vec<_> =
+        CLIENTS.into_iter().filter(|client| (*client, topology) != ("BullMQ", UpstreamKind::Cluster)).collect();
+    let programs = start_programs(drivers, &clients, mode_for(topology), &addresses_in(&upstream.url()), "direct");
     run(&mut upstream, &programs)
 }
 
@@ -62,9 +65,9 @@ fn run_through_nodes(topology: UpstreamKind, drivers: &Drivers) -> Run {
     let settings = if is_quorum { NodeSettings::new(&["--fair", "*:mutex:*"], LONG_GRACE) } else { todays_settings() };
     let mut deployment = Deployment::with_settings(start_upstream(topology), 2, settings);
     let mut nodes: Vec<SocketAddr> = deployment.nodes.iter().map(Lockgate::addr).collect();
-    let mut programs = start_programs(drivers, "single", &nodes, "first");
+    let mut programs = start_programs(drivers, &CLIENTS, "single", &nodes, "first");
     nodes.reverse();
-    programs.extend(start_programs(drivers, mode_for(topology), &nodes, "second"));
+    programs.extend(start_programs(drivers, &CLIENTS, mode_for(topology), &nodes, "second"));
     run(&mut deployment.upstream, &programs)
 }
 
@@ -85,14 +88,20 @@ fn mode_for(topology: UpstreamKind) -> &'static str {
     }
 }
 
-fn start_programs(drivers: &Drivers, mode: &'static str, addresses: &[SocketAddr], instance: &str) -> Vec<Program> {
+fn start_programs(
+    drivers: &Drivers,
+    clients: &[&'static str],
+    mode: &'static str,
+    addresses: &[SocketAddr],
+    instance: &str,
+) -> Vec<Program> {
     let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     let target = format!("{MASTER_NAME} {}", addresses.join(" "));
     let start = |client| {
         let setup = Setup { client, mode };
         Program::start(drivers.of(setup).session(), setup, &target, instance)
     };
-    CLIENTS.map(start).into()
+    clients.iter().copied().map(start).collect()
 }
 
 /// Stops after the first phase that leaves a program broken.
