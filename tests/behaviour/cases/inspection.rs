@@ -140,9 +140,10 @@ fn a_string_without_an_expiry_is_listed_only_if_it_was_taken_or_is_awaited(fixtu
         eventually(&format!("only {expected:?} are listed with '{options}'"), || (listed() == expected).then_some(()));
     }
     for arguments in ["list", "export"] {
-        // Only a node knows how a key was written.
+        // Only a node knows how a key was written, and a quorum stores no queues.
         let printed = run_locks(fixture, true, arguments);
-        assert_eq!(locks.map(|key| printed.contains(key)), [true, true, false, true], "{printed}");
+        let has_queues = fixture.upstream.kind() != UpstreamKind::Quorum;
+        assert_eq!(locks.map(|key| printed.contains(key)), [has_queues, true, false, true], "{printed}");
         assert!(!printed.contains("pin") && !run_locks(fixture, false, arguments).contains("pin"), "{printed}");
     }
     if fixture.upstream.kind() != UpstreamKind::Quorum {
