@@ -402,11 +402,11 @@ fn keys_are_those_that_the_server_finds(kind: ServerKind) {
 }
 
 /// Lockgate checks these keys all the same, which `a_destination_that_the_key_specifications_miss_is_checked` tests.
-fn server_misses_a_destination(args: &[&[u8]]) -> bool {
-    let is_store = |arg: &&&[u8]| arg.eq_ignore_ascii_case(b"store") || arg.eq_ignore_ascii_case(b"storedist");
-    match args[0].to_ascii_lowercase().as_slice() {
+pub fn server_misses_a_destination(args: &[impl AsRef<[u8]>]) -> bool {
+    let is_store = |arg: &&[u8]| arg.eq_ignore_ascii_case(b"store") || arg.eq_ignore_ascii_case(b"storedist");
+    match args[0].as_ref().to_ascii_lowercase().as_slice() {
         b"pfmerge" => args.len() == 2,
-        b"sort" | b"georadius" | b"georadiusbymember" => args.iter().filter(is_store).count() > 1,
+        b"sort" | b"georadius" | b"georadiusbymember" => args.iter().map(AsRef::as_ref).filter(is_store).count() > 1,
         _ => false,
     }
 }

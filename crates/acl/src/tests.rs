@@ -142,7 +142,7 @@ fn commands_with_unknown_keys_need_unrestricted_access() {
     let reply = b"*1\r\n*10\r\n$8\r\nmine.get\r\n:-2\r\n*2\r\n+module\r\n+movablekeys\r\n:1\r\n:1\r\n:1\r\n*0\r\n*0\r\n*0\r\n*0\r\n";
     let mut users = Users::new(Arc::new(Catalog::from_command_reply(reply).expect("good")), Dialect::NEWEST);
     users.set_user(b"u", &bytes("on ~a* +mine.get")).expect("good rules");
-    assert_eq!(decision_for(&users, "u", "MINE.GET a1"), "Key MINE.GET");
+    assert_eq!(decision_for(&users, "u", "MINE.GET a1"), "UnknownKeys MINE.GET", "the upstream must name them");
     users.set_user(b"u", &bytes("allkeys")).expect("good rules");
     assert_eq!(decision_for(&users, "u", "MINE.GET a1"), "ok");
 }
