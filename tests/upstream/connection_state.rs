@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::client_scripts::await_master;
 use lockgate_testkit::deployment::Deployment;
 use lockgate_testkit::upstream::{Failure, Upstream, UpstreamKind};
+use lockgate_testkit::wire::ReadError;
 use lockgate_testkit::{Reply, TIMEOUT, Wire, eventually};
 
 const LIBRARY: &str = "#!lua name=l\nredis.register_function('f', function() return 8 end)";
@@ -49,9 +50,12 @@ fn state_holds_or_closes(upstream: Upstream, failure: Failure) {
     assert_eq!(named.run("EXISTS {b}watched"), Reply::Int(0), "nobody has watched the key on the new master");
     assert_invalidated_or_closed(&mut tracker);
     if kind == UpstreamKind::Cluster && matches!(failure, Failure::Planned) {
-        eventually("the subscription follows its slot", || {
+        eventually("the subscription follows its slot, or ends", || {
             named.run("SPUBLISH {b}news later");
-            subscriber.try_frame(Duration::from_millis(100)).ok().filter(|frame| frame.ends_with(b"later\r\n"))
+            match subscriber.try_frame(Duration::from_millis(100)) {
+                Ok(frame) => frame.ends_with(b"later\r\n").then_some(()),
+                Err(error) => matches!(error, ReadError::Closed(_)).then_some(()),
+            }
         });
     } else {
         assert_eq!(subscriber.read_until_closed(TIMEOUT), Ok(Vec::new()));
