@@ -11,9 +11,10 @@ use crate::context::RecoveryContext;
 use crate::logic::restore::{Digest, DigestSet, Trust, WritePhase, encode_digests};
 use crate::logic::{
     DigestList, Effect, Event, FenceState, LocalNode, MissedRound, Outcome, Participant, Preparation, RecordSelection,
-    Roster, RoundTrip,
+    Roster, Round, RoundTrip,
 };
 use crate::restorer::Restorer;
+use crate::roster_polls::lacks_channels;
 use crate::storage::DigestsChange;
 
 /// What differs between the round of an epoch and one for slots.
@@ -97,6 +98,7 @@ impl RoundRunner<'_, '_> {
         kind: &mut impl RoundDriver,
         (roster, trip): (Roster, RoundTrip),
     ) -> Result<Outcome, StoreError> {
+        let past_round = roster.round().filter(|_| roster.is_complete());
         let mut event = Event::Roster { is_applied: true, roster, trip };
         loop {
             event = match self.participant.step(event, &Node { recovery: self.recovery, kind }) {
@@ -149,7 +151,7 @@ impl RoundRunner<'_, '_> {
                     Event::Done
                 }
                 Effect::Finish(outcome) => {
-                    matches!(outcome, Outcome::Complete(_)).then(|| self.record_silent_nodes(kind));
+                    matches!(outcome, Outcome::Complete(_)).then(|| self.record_silent_nodes(kind, past_round));
                     return Ok(outcome);
                 }
             };
@@ -185,7 +187,8 @@ impl RoundRunner<'_, '_> {
         self.recovery.adopt_fences(roster);
     }
 
-    fn record_silent_nodes(&self, kind: &impl RoundDriver) {
+    /// `past_round` was complete before this node came to it.
+    fn record_silent_nodes(&self, kind: &impl RoundDriver, past_round: Option<Round>) {
         let RecoveryContext { node, peers, .. } = self.recovery;
         let roster = self.participant.roster();
         if roster.round().as_ref() != Some(self.participant.round()) {
@@ -196,7 +199,10 @@ impl RoundRunner<'_, '_> {
             first_fence: self.participant.round().first_fence,
             at_s: node.store.fences().upstream_now_us() / 1_000_000,
         };
-        roster.members().for_each(|member| peers.missed_nodes.lock().record_presence(member, &restored_slots));
+        // A member of a past round may have died since. Only without heartbeats is there no better sign of life.
+        if roster.round() != past_round || !restored_slots.is_empty() || lacks_channels(self.recovery) {
+            roster.members().for_each(|member| peers.missed_nodes.lock().record_presence(member, &restored_slots));
+        }
         for silent in roster.silent_nodes() {
             peers.missed_nodes.lock().record_silence(silent, &restored_slots, missed, node.clock.now());
             if !restored_slots.is_empty() && !self.recovery.is_node_gone(silent) {
