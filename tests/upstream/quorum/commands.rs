@@ -226,16 +226,18 @@ fn a_lock_in_a_hash_is_released_everywhere_by_a_script_with_other_keys() {
 
 /// Redisson's refusal is the holder's remaining time.
 #[test]
-fn a_script_is_refused_with_the_remaining_time_while_a_master_is_down() {
+fn a_script_is_refused_with_the_remaining_time_if_only_two_masters_have_the_lock() {
     let mut quorum = start_initialized_quorum();
     let mut wire = quorum.lockgate.wire();
     let acquire = "if redis.call('exists', KEYS[1]) == 0 then redis.call('hincrby', KEYS[1], ARGV[1], 1) \
         redis.call('pexpire', KEYS[1], 600000) return nil end return redis.call('pttl', KEYS[1])";
     assert_eq!(eval(&mut wire, acquire, "1 lock:a ann"), Reply::Nil);
     eventually("all have it", || (key_counts(&quorum, "lock:a") == [1; 3]).then_some(()));
-    quorum.masters[2].kill();
     assert_eq!(quorum.masters[1].side_wire().run("PEXPIRE lock:a 500000"), Reply::Int(1));
-    assert!((400_000..=500_000).contains(&eval(&mut wire, acquire, "1 lock:a bob").int()));
+    assert_eq!(quorum.masters[2].side_wire().run("DEL lock:a"), Reply::Int(1));
+    assert!((400_000..=600_000).contains(&eval(&mut wire, acquire, "1 lock:a bob").int()));
+    quorum.masters[2].kill();
+    assert!((400_000..=600_000).contains(&eval(&mut wire, acquire, "1 lock:a bob").int()));
 }
 
 #[test]

@@ -155,14 +155,19 @@ fn majority_reply(replies: &[Vec<u8>], total: usize, kind: CommandKind) -> Optio
     let number = |reply: &[u8]| -> Option<i64> {
         std::str::from_utf8(reply.strip_prefix(b":")?.strip_suffix(b"\r\n")?).ok()?.parse().ok()
     };
+    if kind == CommandKind::TimedScript {
+        // 0 and 1 can mean no and yes.
+        let times: Vec<i64> = replies.iter().filter_map(|reply| number(reply)).filter(|ms| *ms > 1).collect();
+        if let Some(shortest) = times.iter().min().filter(|_| times.len() >= majority) {
+            return Some(format!(":{shortest}\r\n").into_bytes());
+        }
+    }
     // For integers, use the highest number that a majority reached. A key counts as deleted even if one master did not have it.
     if let Some(mut numbers) = replies.iter().map(|reply| number(reply)).collect::<Option<Vec<i64>>>() {
         numbers.sort_unstable_by_key(|number| std::cmp::Reverse(*number));
         let reached = numbers[majority - silent.min(majority - 1) - 1];
-        // The result is undecided if the masters that did not reply could still raise the majority's number. 0 and 1 are no and yes.
-        let is_time = kind == CommandKind::TimedScript && reached > 1;
+        // The result is undecided if the masters that did not reply could still raise the majority's number.
         if !is_delete
-            && !is_time
             && numbers.len() < total
             && numbers[majority - (total - numbers.len()).min(majority - 1) - 1] != reached
         {
@@ -201,6 +206,8 @@ mod tests {
         assert_eq!(decide(&[":900", ":899"], TimedScript), some(":899"));
         for grant in [":0", ":1", "$-1"] {
             assert_eq!(decide(&[":900", grant], TimedScript), None, "{grant}");
+            assert_eq!(decide(&[grant, ":900", ":899"], TimedScript), some(":899"));
+            assert_eq!(decide(&[grant, ":900", grant], TimedScript), some(grant));
         }
         assert_eq!(majority_reply(&["$1\r\na", "$-1", "$1\r\na"]), some("$1\r\na"));
         assert_eq!(majority_reply(&["+OK", "-OOM no", "+OK"]), some("+OK"));
