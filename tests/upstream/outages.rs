@@ -32,6 +32,24 @@ fn await_outage_detected(lockgate: &Lockgate) {
     });
 }
 
+#[test]
+fn commands_wait_while_the_server_loads_its_data() {
+    let mut fixture = Fixture::with_config(LONG_HOLD);
+    let mut client = fixture.client();
+    let fill = "for i = 1, 1000 do redis.call('set', 'k' .. i, redis.sha1hex(i)) end";
+    client.call(&["EVAL", fill, "0"]);
+    assert_eq!(client.run("SAVE"), OK());
+    fixture.server.kill();
+    await_outage_detected(&fixture.lockgate);
+    client.ask_line("EXISTS k1 k1000");
+    let mut transaction = fixture.client();
+    transaction.send(b"MULTI\r\nINCR n\r\nEXEC\r\n");
+    // It answers other commands while it loads, for 3 s.
+    fixture.server.restart_with(&["--key-load-delay", "3000", "--loading-process-events-interval-bytes", "1024"]);
+    assert_eq!(client.reply(), Reply::Int(2));
+    assert_eq!([(); 3].map(|()| transaction.reply())[2].items(), [Reply::Int(1)]);
+}
+
 /// Sends each command on a connection of its own.
 fn ask_all(fixture: &Fixture, lines: &[&str]) -> Vec<Wire> {
     let ask = |line: &&str| {

@@ -51,6 +51,8 @@ pub struct ConnectedLink {
     pub(crate) needs_auth: bool,
     /// The upstream replied `-BUSY` because a script is running, so the client ID and run ID are unknown.
     pub is_server_busy: bool,
+    /// The server is still loading its data; `false` if it did not tell.
+    pub(crate) is_server_loading: bool,
     /// The server is a cluster node; `false` if the handshake did not check.
     pub is_cluster_node: bool,
     /// The server may leave a pipeline unanswered after `CLIENT PAUSE`.
@@ -82,6 +84,7 @@ impl ConnectedLink {
             node_link_holder: None,
             needs_auth: false,
             is_server_busy: false,
+            is_server_loading: false,
             is_cluster_node: false,
             may_stall_pipelines: false,
             requires_master: false,

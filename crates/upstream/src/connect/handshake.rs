@@ -155,6 +155,7 @@ impl LinkHandshake<'_> {
         let first = requests.len();
         requests.extend([command_bytes(&[b"CLIENT", b"ID"]), command_bytes(&[b"INFO", b"server"])]);
         requests.extend([INFO_REPLICATION_COMMAND.to_vec(), command_bytes(&[b"INFO", b"clients"])]);
+        requests.push(command_bytes(&[b"INFO", b"persistence"]));
         if let HandshakeMode::Named(name) = self.mode {
             requests.push(command_bytes(&[b"CLIENT", b"SETNAME", name.as_bytes()]));
         }
@@ -171,6 +172,7 @@ impl LinkHandshake<'_> {
             link.good_replicas = ReplicationInfo(replication).good_replicas();
         }
         link.server_connections = ServerConnections::from_info(&replies[first + 3]);
+        link.is_server_loading = info_field(&replies[first + 4], "loading") == Some(b"1");
         link.server_time_us = info_field(info, "server_time_usec").and_then(parse_number);
         link.is_cluster_node = info_shows_cluster(info);
         link.may_stall_pipelines = valkey_major_version(info).is_some_and(|major| major >= 9);

@@ -25,6 +25,8 @@ pub(crate) const RECONNECT_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Longest pause between attempts to reach a former master, where lost connections still need `CLIENT KILL`.
 const OLD_MASTER_RECONNECT_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const LACKS_REPLICAS_MESSAGE: &str = "the new master is waiting for the replicas that min-replicas-to-write asks for";
+/// Clients such as ioredis wait for the end of loading only when they connect, and a connection to a node can outlive the server.
+const LOADING_MESSAGE: &str = "the server is loading its data";
 /// Since Redis 7.0, a script with this header counts as a write.
 const EMPTY_WRITE: &[&[u8]] = &[b"EVAL", b"#!lua\nreturn 1", b"0"];
 const NOAUTH_ERROR: &[u8] = b"-NOAUTH Authentication required.";
@@ -129,6 +131,8 @@ impl Reachability {
                 outcome = Err(ConnectError::Refused(NOAUTH_ERROR.into()));
             } else if let Err(why) = self.kill_lost_links(key, connected).await {
                 outcome = Err(why);
+            } else if connected.is_server_loading {
+                outcome = Err(ConnectError::Unreachable(LOADING_MESSAGE.into()));
             } else if self.is_awaiting_replicas(connected).await {
                 outcome = Err(ConnectError::Unreachable(LACKS_REPLICAS_MESSAGE.into()));
             }

@@ -18,7 +18,7 @@ enum Kind {
     Unavailable,
     /// A command's keys are on both masters of a slot that moves.
     SplitKeys,
-    /// A server is starting, or is not the master.
+    /// A cluster is down, or a server is not the master.
     NotServing,
     /// A lock or a job is gone, because a failover has lost it or because the client has repeated a call that had run.
     Gone,
@@ -35,15 +35,7 @@ const KINDS: &[(Kind, &[&str])] = &[
     (Kind::SplitKeys, &["tryagain", "during rehashing of slot", "non local key"]),
     (
         Kind::NotServing,
-        &[
-            "loading redis",
-            "is loading",
-            "clusterdown",
-            "cluster is down",
-            "read only replica",
-            "masternotfound",
-            "too many cluster redirections",
-        ],
+        &["clusterdown", "cluster is down", "read only replica", "masternotfound", "too many cluster redirections"],
     ),
     (
         Kind::Gone,
