@@ -93,6 +93,9 @@ fn import_record(store: &Store, masters: &MasterConnections, record: &LockRecord
         LockKind::SetNx => ImportedLock::SetNx { value: owner, lease_ms: record.ttl_ms },
         LockKind::Fenced { fence, level, acquired_at_ms, meta, mode } => {
             OwnerId::new(owner).context("has an owner with the byte 0x1F")?;
+            if lockgate_core::recovery::is_snapshot(owner) {
+                bail!("has an owner that begins with a zero byte and lockgate:");
+            }
             let acquired_at_ms = acquired_at_ms.unwrap_or_else(now_ms);
             let lease_ms = record.ttl_ms.unwrap_or_default();
             ImportedLock::Fenced { owner, fence: *fence, level: *level, mode: *mode, acquired_at_ms, meta, lease_ms }

@@ -22,6 +22,8 @@ pub enum ArgsError {
     EmptyOwner,
     #[error("ERR the owner must not contain the byte 0x1F")]
     SeparatorInOwner,
+    #[error("ERR an owner that begins with a zero byte and 'lockgate:' is reserved")]
+    ReservedOwner,
     #[error("ERR {option} must be an integer from {min} to {MAX_SAFE_INTEGER}, in milliseconds")]
     Milliseconds { option: &'static str, min: u64 },
     #[error("ERR {option} must be an integer from 1 to {max}")]

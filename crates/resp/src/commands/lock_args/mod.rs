@@ -517,6 +517,10 @@ mod tests {
         let command = LockCommand::parse(&[b"LOCK.POSITION", b"\x00{\xff", b"\r\n"]).unwrap();
         assert_eq!(&*command.keys()[0], b"\x00{\xff");
         assert_eq!(LockCommand::parse(&[b"LOCK.RELEASE", b"", b"a\x1fb"]), Err(ArgsError::SeparatorInOwner));
+        for owner in [&b"\0lockgate:hash"[..], b"\0lockgate:hashx 1:a", b"\0lockgate:zset"] {
+            assert_eq!(LockCommand::parse(&[b"LOCK.ACQUIRE", b"k", owner]), Err(ArgsError::ReservedOwner));
+            assert_eq!(LockCommand::parse(&[b"LOCK.TRANSFER", b"k", b"ann", owner]), Err(ArgsError::ReservedOwner));
+        }
     }
 
     #[test]

@@ -5,12 +5,17 @@ use crate::commands::errors;
 use crate::protocol::inline::truncate_at_nul;
 use crate::protocol::number::{MAX_SAFE_INTEGER, parse_safe_integer};
 use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
+use lockgate_core::recovery::is_snapshot;
 
 /// Parses a lock owner, which may contain any byte except 0x1F. Rejects an empty owner: it usually comes from an unset variable, and two
 /// clients with that mistake would share their locks.
 pub(super) fn parse_owner(text: &[u8]) -> Result<OwnerId, ArgsError> {
     if text.is_empty() {
         return Err(ArgsError::EmptyOwner);
+    }
+    // A lock's value begins with its owner, and a recovery would not restore this one as a string.
+    if is_snapshot(text) {
+        return Err(ArgsError::ReservedOwner);
     }
     OwnerId::new(text).ok_or(ArgsError::SeparatorInOwner)
 }
