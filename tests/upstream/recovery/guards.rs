@@ -132,6 +132,25 @@ fn a_node_that_joins_later_gets_the_long_leases() {
     deployment.client(1).assert_held("held", "ann");
 }
 
+/// The confirmation waits a second for the peer, which is longer than the lease.
+#[test]
+fn acquireall_replies_with_running_leases_although_a_peer_hangs() {
+    for options in ["TTL 800 WAIT 20000", "TTL 800"] {
+        let deployment = start(UpstreamKind::OneServer, "nodes.timeout = '1m'");
+        let mut master = deployment.upstream.master().side_wire();
+        let mut client = deployment.client(0);
+        eventually("the node grants", || client.try_call(&["LOCK.ACQUIRE", "probe", "ann", "TTL", "600000"]).ok());
+        deployment.pause(1);
+        let fences = client.run(&format!("LOCK.ACQUIREALL 2 x y ann {options}"));
+        let left_ms = ["x", "y"].map(|key| master.run(&format!("PTTL {key}")).int());
+        if options.contains("WAIT") {
+            assert!(fences.items().len() == 2 && left_ms.iter().all(|ms| *ms > 0), "{fences:?}, {left_ms:?}");
+        } else {
+            assert!(fences.is_error("UNAVAILABLE") && left_ms == [-2; 2], "{fences:?}, {left_ms:?}");
+        }
+    }
+}
+
 #[test]
 fn a_guard_ends_when_the_missing_node_returns_with_its_locks() {
     let mut deployment = start(UpstreamKind::OneServer, GRACE);

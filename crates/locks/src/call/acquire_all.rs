@@ -19,7 +19,7 @@ use lockgate_core::locks::wait::HeldBy;
 use lockgate_core::mode::LockMode;
 use lockgate_core::value::LockValue;
 use lockgate_node::Node;
-use lockgate_node::error::{LockError, UnconfirmedChange};
+use lockgate_node::error::{LockError, Unconfirmed, UnconfirmedChange};
 use lockgate_node::reply::{CallResult, LockReply, integer};
 use lockgate_node::tasks::DetachOnDrop;
 use lockgate_resp::commands::lock_args::{AcquireAllArgs, AcquireArgs, LockConnectionBinding};
@@ -27,6 +27,7 @@ use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::{AcquireAllAttempt, AcquireAllReply, AcquiredLock, StoreError};
 
 use super::acquire::{AcquireCall, Acquirer, enforce_max_hold};
+use super::grants::confirmation_allowance_ms;
 use super::requester::Requester;
 use super::running::RunningCall;
 use super::waiter::{WaitContext, lease_ms_or_zero, wait_in_queue};
@@ -51,6 +52,12 @@ const MAX_CONFLICT_BACKOFF_MS: u64 = 16;
 const MAX_LOST_REPLY_ATTEMPTS: u32 = 2;
 
 type AcquireAllResult = Result<AcquireAllReply, StoreError>;
+
+enum Confirmed {
+    InTime,
+    /// The leases had ended by then.
+    TooLate,
+}
 
 pub async fn acquire_all(
     acquirer: &Arc<Acquirer>,
@@ -158,7 +165,10 @@ impl<'a> AcquireAllCall<'a> {
                     if let Some(provisional) = &mut provisional {
                         provisional.skip_undo_on_drop = true;
                     }
-                    return self.finish(&taken, arrived_at, deadline).await;
+                    match self.confirm(&taken, deadline).await? {
+                        Confirmed::InTime => return self.finish(&taken, arrived_at, deadline).await,
+                        Confirmed::TooLate => provisional = None,
+                    }
                 }
                 Ok(AcquireAllReply::Blocked { key_index, is_provisional }) => {
                     self.may_hold_locks = false;
@@ -238,19 +248,36 @@ impl<'a> AcquireAllCall<'a> {
         }
     }
 
-    /// Confirms and records the grants. Replies with the fences in the client's key order.
+    /// Undoes the grants unless they may be reported. A call that can still wait tries again if their leases have ended meanwhile.
+    async fn confirm(
+        &mut self,
+        taken: &[AcquiredLock],
+        deadline: Option<MonotonicTime>,
+    ) -> Result<Confirmed, LockError> {
+        self.may_hold_locks = true;
+        let confirmed = self.attempts.confirm_grants(taken, deadline).await;
+        self.may_hold_locks = false;
+        let Err((key, why)) = confirmed else { return Ok(Confirmed::InTime) };
+        self.attempts.undo_new_grants(taken);
+        let Acquirer { node, wait_queues, call_ids, .. } = &*self.attempts.acquirer;
+        let may_wait = deadline.is_some_and(|deadline| node.clock.now() < deadline) && !wait_queues.is_closing();
+        if !(may_wait && matches!(why, Unconfirmed::LeaseEnded)) {
+            return Err(LockError::unconfirmed(key, UnconfirmedChange::Grants, why));
+        }
+        self.id = call_ids.next();
+        Ok(Confirmed::TooLate)
+    }
+
+    /// Records the grants. Replies with the fences in the client's key order.
     async fn finish(
         &mut self,
         taken: &[AcquiredLock],
         arrived_at: MonotonicTime,
         deadline: Option<MonotonicTime>,
     ) -> CallResult {
-        self.may_hold_locks = true;
-        let confirmed = self.attempts.confirm_grants(taken, deadline).await;
-        self.may_hold_locks = false;
-        if confirmed.is_err() || !self.requester.is_connected() {
+        if !self.requester.is_connected() {
             self.attempts.undo_new_grants(taken);
-            return confirmed.map(|()| LockReply::Nil);
+            return Ok(LockReply::Nil);
         }
         let AcquireAllAttempts { acquirer, keys, args: AcquireAllArgs { owner, .. }, lease_ms, .. } = &*self.attempts;
         for (key, lock) in keys.iter().zip(taken).filter(|(_, lock)| !lock.is_new) {
@@ -501,10 +528,15 @@ impl AcquireAllAttempts {
 
     /// Waits until it is safe to report the grants: they are confirmed, and the other nodes will issue only higher fences. A call that may
     /// wait keeps the keys, and with them its positions, and tries again until its `deadline`.
-    async fn confirm_grants(&self, taken: &[AcquiredLock], deadline: Option<MonotonicTime>) -> Result<(), LockError> {
+    async fn confirm_grants(
+        &self,
+        taken: &[AcquiredLock],
+        deadline: Option<MonotonicTime>,
+    ) -> Result<(), (&LockKey, Unconfirmed)> {
         let acquirer = &*self.acquirer;
         let service = &self.service_caller;
         let grants = || self.keys.iter().zip(taken).map(|(key, taken)| (key, &*taken.grant.value));
+        let mut leased_at = acquirer.node.clock.now();
         self.acquirer.grants.announce_fence_offset().await;
         while self.needs_confirmation() {
             let retry_at = acquirer.node.clock.now().plus_ms(UNCONFIRMED_RETRY_INTERVAL_MS);
@@ -520,17 +552,34 @@ impl AcquireAllAttempts {
             let Some((key, why)) = failures.min_by_key(|(_, why)| why.is_transient(false)) else { break };
             let is_overdue = deadline.is_none_or(|deadline| deadline <= acquirer.node.clock.now().max(retry_at));
             if is_overdue || !why.is_transient(false) || acquirer.wait_queues.is_closing() {
-                return Err(LockError::unconfirmed(key, UnconfirmedChange::Grants, why));
+                return Err((key, why));
             }
             acquirer.node.clock.sleep_until(retry_at).await;
-            // The client counts on a full lease.
-            let renewals =
-                grants().map(|(key, value)| acquirer.node.store.renew_lease(service, key, value, self.lease_ms));
-            if !join_all(renewals).await.iter().all(|renewed| matches!(renewed, Ok(true))) {
-                return Err(LockError::unconfirmed(key, UnconfirmedChange::Grants, why));
-            }
+            leased_at = acquirer.node.clock.now();
+            self.renew_grants(taken).await.map_err(|_| (key, why))?;
         }
-        Ok(())
+        if acquirer.node.clock.now() <= leased_at.plus_ms(confirmation_allowance_ms(self.lease_ms, deadline.is_some()))
+        {
+            return Ok(());
+        }
+        self.renew_grants(taken).await.map_err(|key| {
+            let may_have_expired = acquirer.node.clock.now() >= leased_at.plus_ms(self.lease_ms / 2);
+            (key, if may_have_expired { Unconfirmed::LeaseEnded } else { Unconfirmed::LeaseGone })
+        })
+    }
+
+    /// Gives the grants their full lease again. Fails with a key that may not have it.
+    async fn renew_grants(&self, taken: &[AcquiredLock]) -> Result<(), &LockKey> {
+        let store = &self.acquirer.node.store;
+        let grants = self.keys.iter().zip(taken);
+        let renewals =
+            grants.map(|(key, taken)| store.renew_lease(&self.service_caller, key, &taken.grant.value, self.lease_ms));
+        let renewed = join_all(renewals).await;
+        self.keys
+            .iter()
+            .zip(renewed)
+            .find(|(_, renewed)| !matches!(renewed, Ok(true)))
+            .map_or(Ok(()), |(key, _)| Err(key))
     }
 
     fn undo_grant(&self, key: &LockKey, value: &Arc<[u8]>) {

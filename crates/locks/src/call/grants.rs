@@ -31,6 +31,12 @@ const RENEWED_AFTER_MS: u64 = 50;
 /// How often the renewal of an observed grant is sent. The link that has lost the grant's reply can lose the first one too.
 const OBSERVED_GRANT_ATTEMPTS: u32 = 4;
 
+/// How much of a lease its confirmation may use up. A client that `may_wait` counts the lease from the reply, and any other only needs
+/// most of it to be left.
+pub(super) fn confirmation_allowance_ms(lease_ms: u64, may_wait: bool) -> u64 {
+    RENEWED_AFTER_MS.max(if may_wait { 0 } else { lease_ms / 4 })
+}
+
 /// A grant that is waiting for replicas or peers. Dropping it undoes the grant, unless a client has already received its fence.
 pub struct PendingGrant<'a> {
     grants: &'a Arc<GrantRecorder>,
@@ -55,12 +61,11 @@ impl PendingGrant<'_> {
         self.grants.confirmation.confirm(self.service_caller, &self.hold_key(), lease).await
     }
 
-    /// Gives a `LOCK.*` hold its lease again if the confirmation was slow, as when a peer hangs. A client that `may_wait` counts the lease
-    /// from the reply, and any other only needs most of it to be left. Returns `false` if the hold has ended meanwhile.
+    /// Gives a `LOCK.*` hold its lease again if the confirmation was slow, as when a peer hangs. Returns `false` if the hold has ended.
     pub async fn restore_lease(&self, may_wait: bool) -> bool {
         let Node { clock, store, .. } = &*self.grants.node;
-        let spare_ms = |lease_ms: u64| RENEWED_AFTER_MS.max(if may_wait { 0 } else { lease_ms / 4 });
-        let is_used_up = |lease_ms: &u64| clock.now() > self.granted_at.plus_ms(spare_ms(*lease_ms));
+        let is_used_up =
+            |lease_ms: &u64| clock.now() > self.granted_at.plus_ms(confirmation_allowance_ms(*lease_ms, may_wait));
         let Some(lease_ms) = self.value_spec.fenced_lease_ms().filter(is_used_up).filter(|_| self.is_unreported) else {
             return true;
         };
