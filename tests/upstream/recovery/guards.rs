@@ -3,9 +3,9 @@
 use super::slot_moves::HEALTHY;
 use lockgate_testkit::client::{Client, key};
 use lockgate_testkit::clusters::MoveKind;
-use lockgate_testkit::deployment::Deployment;
+use lockgate_testkit::deployment::{Deployment, await_discovery};
 use lockgate_testkit::upstream::{FAILOVER_TIMEOUT, Failure, Upstream, UpstreamKind};
-use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, eventually, poll_until, tools};
+use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, eventually, poll_until, tools};
 use lockgate_upstream::cluster::slot::Slot;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -149,6 +149,26 @@ fn acquireall_replies_with_running_leases_although_a_peer_hangs() {
             assert!(fences.is_error("UNAVAILABLE") && left_ms == [-2; 2], "{fences:?}, {left_ms:?}");
         }
     }
+}
+
+/// Redis 8.8 refuses `SUBSCRIBE` while it is full.
+#[test]
+fn a_node_that_starts_while_the_master_is_full_soon_meets_its_peer_on_redis_88() {
+    let server = RedisServer::start_with(ServerKind::Redis88, &[]);
+    let mut master = server.side_wire();
+    let first = Lockgate::for_server_with(&server, "");
+    server.await_watch_link();
+    assert_eq!(master.run("CONFIG SET maxmemory 1").text(), "OK");
+    let second = Lockgate::for_server_with(&server, "");
+    eventually("its subscription is refused", || {
+        let stats = master.run("INFO commandstats").text();
+        stats
+            .lines()
+            .find(|line| line.starts_with("cmdstat_subscribe:") && !line.contains("rejected_calls=0,"))
+            .map(drop)
+    });
+    assert_eq!(master.run("CONFIG SET maxmemory 0").text(), "OK");
+    await_discovery(&[first, second]);
 }
 
 #[test]

@@ -50,7 +50,9 @@ pub enum WatchReply {
 }
 
 pub fn is_transient_error(refusal: &[u8]) -> bool {
-    ["LOADING", "MASTERDOWN", "BUSY", "CLUSTERDOWN", "TRYAGAIN"].iter().any(|code| refusal.starts_with(code.as_bytes()))
+    ["LOADING", "MASTERDOWN", "BUSY", "CLUSTERDOWN", "TRYAGAIN", "OOM"]
+        .iter()
+        .any(|code| refusal.starts_with(code.as_bytes()))
 }
 
 /// When to retry a command that the upstream answered with the error `refusal`.
