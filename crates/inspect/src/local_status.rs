@@ -42,6 +42,7 @@ impl LocalStatus {
             max_fence: self.node.store.fences().max_seen_fence(),
             has_common_roster: self.node.store.leases().roster_db().is_common(),
             keeps_leases: self.node.store.leases().is_in_use(),
+            bound_ms: self.node.store.leases().bound_ms(),
             subscribed_event_mask: self.node.events.local_subscriber_mask(),
             stored_detections: self.detection_table.stored_count(),
         }

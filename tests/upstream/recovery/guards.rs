@@ -5,7 +5,7 @@ use lockgate_testkit::client::{Client, key};
 use lockgate_testkit::clusters::MoveKind;
 use lockgate_testkit::deployment::{Deployment, await_discovery};
 use lockgate_testkit::upstream::{FAILOVER_TIMEOUT, Failure, Upstream, UpstreamKind};
-use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, eventually, poll_until, tools};
+use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually, poll_until, tools};
 use lockgate_upstream::cluster::slot::Slot;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -169,6 +169,36 @@ fn a_node_that_starts_while_the_master_is_full_soon_meets_its_peer_on_redis_88()
     });
     assert_eq!(master.run("CONFIG SET maxmemory 0").text(), "OK");
     await_discovery(&[first, second]);
+}
+
+#[test]
+fn a_peer_that_has_missed_the_first_grant_guards_it() {
+    let mut deployment = start(UpstreamKind::OneServer, &format!("{GRACE}nodes.timeout = '1m'"));
+    let mut master = deployment.upstream.master().side_wire();
+    deployment.pause(1);
+    let links = master.run("CLIENT LIST TYPE pubsub").text();
+    let link = links.lines().find(|line| line.contains(" name=lockgate:n1 ")).unwrap();
+    let id = link.split(' ').find_map(|field| field.strip_prefix("id=")).unwrap();
+    assert_eq!(master.run(&format!("CLIENT KILL ID {id}")), Reply::Int(1));
+    let acquire = ["LOCK.ACQUIRE", &key("held"), "ann", "TTL", "60000"];
+    eventually("the lock is granted", || deployment.client(0).try_call(&acquire).ok());
+    deployment.resume(1);
+    await_register_read(&mut master, "n1");
+    deployment.nodes[0].kill();
+    deployment.upstream.fail(Failure::EmptyRestart);
+    ask_until_decided(&mut deployment.client(1), &key("held")).unwrap_err();
+}
+
+/// Waits until `node` has joined the roster, and has read the register since.
+fn await_register_read(master: &mut Wire, node: &str) {
+    eventually("the node has joined", || {
+        format!("{:?}", master.run("HKEYS lockgate:nodes")).contains(&format!("node:{node}:")).then_some(())
+    });
+    // It reads the register at least as often as its peer refreshes it.
+    for _ in 0..3 {
+        let before = master.run("HVALS lockgate:nodes");
+        eventually("the register is refreshed", || (master.run("HVALS lockgate:nodes") != before).then_some(()));
+    }
 }
 
 #[test]

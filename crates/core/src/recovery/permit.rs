@@ -79,6 +79,8 @@ pub trait PermitSource: Debug + Send {
     fn on_new_peer(&mut self);
     /// Ends all guards, and returns how many of them stopped grants. The next updates remove them from the registers.
     fn end_guards(&mut self) -> usize;
+    /// The longest guard that this node's recent leases would need.
+    fn bound_ms(&self) -> u64;
     /// For a lease of `step` in `slot`.
     fn permit(&self, slot: u16, step: LeaseStep, now: MonotonicTime) -> Permit;
     fn open_permit(&self, now: MonotonicTime) -> OpenPermit;

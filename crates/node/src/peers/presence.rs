@@ -86,6 +86,8 @@ pub struct NodeStatus {
     pub subscribed_event_mask: u8,
     /// The node has been asked for a lock, so a recovery must wait for it.
     pub keeps_leases: bool,
+    /// Its bound in the registers, which a peer has to know in order to guard its leases.
+    pub bound_ms: u64,
     /// See [`RosterDatabase::is_common`](lockgate_store::RosterDatabase::is_common).
     pub has_common_roster: bool,
     /// The keys for which the node may have registered a waiter.
@@ -169,6 +171,7 @@ impl Announcement<'_> {
             max_fence,
             subscribed_event_mask,
             keeps_leases,
+            bound_ms,
             has_common_roster,
             awaited_keys,
             stored_detections,
@@ -196,7 +199,7 @@ impl Announcement<'_> {
             "asked_replicas", flag(discovery.clients.has_replica_readers), "asked_go", flag(discovery.clients.has_go_redis_cluster),
             "unawaited", &(!awaited_keys.0).to_string(), "detected", &stored_detections.to_string(),
             "db", &me.url_db.to_string(), "common", flag(has_common_roster), "digest", &self.digest().to_string(),
-            "initial_db", &me.initial_db.to_string(),
+            "initial_db", &me.initial_db.to_string(), "bound", &bound_ms.to_string(),
         ];
         let fields = fields.into_iter().map(str::as_bytes).chain(further_fields.iter().map(Vec::as_slice));
         encode_resp_array(&fields.collect::<Vec<_>>())
@@ -292,6 +295,7 @@ impl<'a> NodeMessage<'a> {
                 fence_offset_us: self.number_field("ahead"),
                 max_fence: self.number_field("fence"),
                 keeps_leases: self.number_field("leases") == 1,
+                bound_ms: self.number_field("bound"),
                 has_common_roster: self.number_field("common") == 1,
                 stored_detections: self.number_field("detected"),
                 awaited_keys: KeyMask(!self.number_field("unawaited")),

@@ -53,6 +53,7 @@ impl Copier<'_> {
         loop {
             let arrived = self.recovery.node.membership.peer_arrived.notified();
             self.update_recipients();
+            self.recovery.follow_announced_bounds(self.gate);
             for (id, recipient) in self.recipients.borrow_mut().iter_mut().filter(|(_, recipient)| !recipient.has_all) {
                 if !std::mem::replace(&mut recipient.is_catching_up, true) {
                     catching_up.push(self.catch_up(id.clone(), recipient.arrival, recipient.is_awaited));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lockgate_config::url::Address;
-use lockgate_node::peers::{RpcOrigin, WantsResponse, query};
+use lockgate_node::peers::{RpcOrigin, WantsResponse, query, run_name};
 use lockgate_upstream::router::Router;
 
 use super::gate::RegisterGate;
@@ -72,13 +72,36 @@ impl RecoveryContext {
             }
             return;
         };
-        if slot.is_some() && !leases.is_in_use() {
-            self.peers.on_lease_keeper(origin.sender_id);
-            leases.gate().inspect(|epochs| epochs.request_opening());
+        if slot.is_some() {
+            self.join_recoveries(origin.sender_id);
         }
         if wants_response {
             self.registrars.respond_after_read(origin, name.zip(slot), gate.now());
         }
         gate.update_requests.send_replace(());
+    }
+
+    /// Reads the registers if a peer's heartbeat has a higher bound than this node knows. The request to read them may have been lost.
+    pub(super) fn follow_announced_bounds(&self, gate: &RegisterGate) {
+        if self.node.membership.is_handing_over() {
+            return;
+        }
+        let roster = self.node.membership.roster();
+        let grantors = roster.recovery_peers().filter(|(_, peer)| peer.is_compatible && peer.status.bound_ms > 0);
+        let announced: Vec<_> = grantors.map(|(id, peer)| (id.clone(), peer.run_id, peer.status.bound_ms)).collect();
+        drop(roster);
+        for (id, run_id, bound_ms) in announced {
+            if !gate.read(|state| state.knows_bound(&run_name(&id, run_id), bound_ms)) {
+                self.join_recoveries(&id);
+                gate.update_requests.send_replace(());
+            }
+        }
+    }
+
+    fn join_recoveries(&self, grantor: &str) {
+        if !self.leases.is_in_use() {
+            self.peers.on_lease_keeper(grantor);
+            self.leases.gate().inspect(|epochs| epochs.request_opening());
+        }
     }
 }

@@ -141,6 +141,11 @@ impl LeaseRegistry {
         self.grant_gate.get().map(Arc::as_ref)
     }
 
+    /// This node's bound in the registers, or 0 if it keeps none.
+    pub fn bound_ms(&self) -> u64 {
+        self.grant_gate().map_or(0, GrantGate::bound_ms)
+    }
+
     #[inline]
     pub(crate) fn copies(&self) -> &CopyProgress {
         &self.copies

@@ -24,10 +24,11 @@ pub struct GrantGate<S: ?Sized = dyn PermitSource> {
     is_cluster: bool,
     /// The steps of the leases that have asked for a permit since the last update of `state`.
     used_steps: AtomicU64,
-    /// This field and the next two are derived from `state`, so that most lock calls need not take the mutex.
+    /// This field and the next three are derived from `state`, so that most lock calls need not take the mutex.
     open_until: AtomicU64,
     open_steps: AtomicU64,
     may_have_guard: AtomicBool,
+    bound_ms: AtomicU64,
     /// For the simulations that check what a recovery does when an operator has ended the guard.
     #[cfg(feature = "testing")]
     pub(crate) ends_guards_at_once: AtomicBool,
@@ -47,6 +48,7 @@ impl<S> GrantGate<S> {
             open_until,
             open_steps,
             may_have_guard,
+            bound_ms: AtomicU64::new(0),
             #[cfg(feature = "testing")]
             ends_guards_at_once: AtomicBool::new(false),
             changed,
@@ -65,6 +67,11 @@ impl<S: PermitSource + ?Sized> GrantGate<S> {
 
     pub fn is_cluster(&self) -> bool {
         self.is_cluster
+    }
+
+    /// See [`PermitSource::bound_ms`].
+    pub(crate) fn bound_ms(&self) -> u64 {
+        self.bound_ms.load(Ordering::Relaxed)
     }
 
     fn slot_of(&self, key: &[u8]) -> u16 {
@@ -146,6 +153,7 @@ impl<S: PermitSource + ?Sized> GrantGate<S> {
         state.record_leases(self.used_steps.swap(0, Ordering::SeqCst), self.now());
         let may_have_guard = state.has_guard(now) || !state.undecided_slots().is_empty();
         self.may_have_guard.store(may_have_guard, Ordering::Release);
+        self.bound_ms.store(state.bound_ms(), Ordering::Relaxed);
         drop(state);
         self.changed.notify_waiters();
         result

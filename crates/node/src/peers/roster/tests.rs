@@ -42,6 +42,7 @@ const LOAD: NodeStatus = NodeStatus {
     max_fence: 0,
     subscribed_event_mask: 0,
     keeps_leases: false,
+    bound_ms: 0,
     has_common_roster: false,
     stored_detections: 0,
 };

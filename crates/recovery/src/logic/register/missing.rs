@@ -1,7 +1,7 @@
 //! Decides, when a recovery has completed, whose leases it may have missed.
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{SHORT_LEASE_MAX_MS, SlotSet};
+use lockgate_core::recovery::{PermitSource, SHORT_LEASE_MAX_MS, SlotSet};
 
 use super::fields::Grantor;
 use super::plan::GrantorNode;

@@ -128,10 +128,6 @@ impl GrantorState {
         self.is_strict.then_some(self.limit.0)
     }
 
-    pub(super) fn bound_ms(&self) -> u64 {
-        self.recent.bound_ms(self.strict_limit_ms())
-    }
-
     /// See [`Grantor::lease_max_ms`](super::fields::Grantor::lease_max_ms).
     pub(super) fn lease_max_ms(&self) -> u64 {
         self.strict_limit_ms().unwrap_or(0)
@@ -407,6 +403,15 @@ impl GrantorState {
         of_slot.any(|known| known.is_exempt || has_read(known)) && !self.unreconciled.iter().any(owes_guards)
     }
 
+    /// Whether this node has read a bound of at least `bound_ms` for `node` on every master that can keep a register.
+    pub fn knows_bound(&self, node: &str, bound_ms: u64) -> bool {
+        let has_read = |known: &Registration| {
+            known.is_exempt || known.others.get(node).is_some_and(|other| other.grantor.bound_ms >= bound_ms)
+        };
+        let mut open = self.registrations.values().filter(|known| !known.epoch.is_empty()).peekable();
+        open.peek().is_some() && open.all(has_read)
+    }
+
     pub fn has_register(&self) -> bool {
         self.registrations.values().any(|known| known.register.is_some())
     }
@@ -430,6 +435,10 @@ impl PermitSource for GrantorState {
 
     fn end_guards(&mut self) -> usize {
         self.guards.end_all()
+    }
+
+    fn bound_ms(&self) -> u64 {
+        self.recent.bound_ms(self.strict_limit_ms())
     }
 
     fn permit(&self, slot: u16, step: LeaseStep, now: MonotonicTime) -> Permit {

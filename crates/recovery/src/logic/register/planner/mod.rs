@@ -5,7 +5,7 @@ mod joining;
 mod slots;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::SlotSet;
+use lockgate_core::recovery::{PermitSource, SlotSet};
 
 use super::fields::{Grantor, GrantorStatus, Register};
 use super::plan::{Departure, GrantorNode, MasterFacts, Plan};
