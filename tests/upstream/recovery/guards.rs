@@ -141,7 +141,7 @@ fn acquireall_replies_with_running_leases_although_a_peer_hangs() {
         let mut client = deployment.client(0);
         eventually("the node grants", || client.try_call(&["LOCK.ACQUIRE", "probe", "ann", "TTL", "600000"]).ok());
         deployment.pause(1);
-        let fences = client.run(&format!("LOCK.ACQUIREALL 2 x y ann {options}"));
+        let fences = deployment.nodes[0].wire().run(&format!("LOCK.ACQUIREALL 2 x y ann {options}"));
         let left_ms = ["x", "y"].map(|key| master.run(&format!("PTTL {key}")).int());
         if options.contains("WAIT") {
             assert!(fences.items().len() == 2 && left_ms.iter().all(|ms| *ms > 0), "{fences:?}, {left_ms:?}");
@@ -199,6 +199,39 @@ fn await_register_read(master: &mut Wire, node: &str) {
         let before = master.run("HVALS lockgate:nodes");
         eventually("the register is refreshed", || (master.run("HVALS lockgate:nodes") != before).then_some(()));
     }
+}
+
+#[test]
+fn a_node_with_a_peer_grants_nothing_while_maxclients_keeps_it_from_the_register() {
+    let deployment = start(UpstreamKind::OneServer, GRACE);
+    let [mut master, mut monitor] = [(); 2].map(|()| deployment.upstream.master().side_wire());
+    acquire_for(&deployment, 0, "before", 60_000);
+    monitor.run("MONITOR");
+    let is_refresh = |line: &String| line.contains("\"grantor:n0:") && !line.contains(" lua] ");
+    let refresh = std::iter::repeat_with(|| monitor.reply().text()).find(is_refresh).unwrap();
+    let address = refresh.split([' ', ']']).nth(2).unwrap();
+    master.run("CONFIG SET maxclients 1");
+    assert_eq!(master.run(&format!("CLIENT KILL ADDR {address}")), Reply::Int(1));
+    let mut wire = deployment.nodes[0].wire();
+    let mut acquire = || wire.run("LOCK.ACQUIRE job ann TTL 30000");
+    let refusal = eventually("its permit ends", || Some(acquire()).filter(|reply| reply.is_error("UNAVAILABLE")));
+    assert!(format!("{refusal:?}").contains("could not register"), "{refusal:?}");
+    master.run("CONFIG SET maxclients 1000");
+    eventually("it grants again", || matches!(acquire(), Reply::Int(_)).then_some(()));
+}
+
+#[test]
+fn idle_nodes_keep_the_connections_that_a_guard_needs_at_maxclients() {
+    let mut deployment = start(UpstreamKind::OneServer, GRACE);
+    deployment.await_first_grants();
+    let mut wire = deployment.nodes[0].wire();
+    // The bounds fall after 5 s, and a node without peers closes its connection 30 s later.
+    std::thread::sleep(Duration::from_secs(38));
+    deployment.upstream.master().side_wire().run("CONFIG SET maxclients 1");
+    wire.run(&format!("LOCK.ACQUIRE {} ann TTL 60000", key("held"))).int();
+    deployment.nodes[0].kill();
+    deployment.upstream.fail(Failure::EmptyRestart);
+    ask_until_decided(&mut deployment.client(1), &key("held")).unwrap_err();
 }
 
 #[test]

@@ -130,7 +130,7 @@ impl Registrar<'_> {
         self.epoch.identity.run_id.is_empty() || self.recovery.node.store.key_layout() == KeyLayout::Sharded
     }
 
-    /// While no node has a bound, nothing is sent unless the master's slots change.
+    /// While no node has a bound, next to nothing is sent unless the master's slots change.
     fn is_update_due(&mut self, master: &LockMaster) -> bool {
         let recovery = self.recovery;
         let id = self.id;
@@ -138,9 +138,15 @@ impl Registrar<'_> {
             state.on_tick(recovery);
             state.is_watched(id) || !state.plan(id, &self.facts, recovery).edits.is_empty()
         });
-        self.connection
-            .take_if(|_| !is_due && self.facts.clock.trip.replied_at.plus_ms(IDLE_CONNECTION_MS) < self.gate.now());
+        let is_idle = self.facts.clock.trip.replied_at.plus_ms(IDLE_CONNECTION_MS) < self.gate.now();
+        // A node with peers keeps its connection, because a master at `maxclients` would give it no other.
+        let is_due = is_due || ((is_idle || self.connection.is_none()) && self.has_peers());
+        self.connection.take_if(|_| !is_due && is_idle);
         is_due || slots_of(&master.keys) != self.facts.slots
+    }
+
+    fn has_peers(&self) -> bool {
+        self.recovery.node.membership.roster().recovery_peers().next().is_some()
     }
 
     /// The master cannot keep a register at present. By default this node grants all the same, and `failover.strict` reports `error`.
@@ -171,6 +177,11 @@ impl Registrar<'_> {
         if (!error.is_permanent_refusal() || error.is_caused_by_move()) && !error.is_max_clients() {
             self.connection = None;
             return NextUpdate::Soon;
+        }
+        // The peers would guard no lease that the register does not cover.
+        if error.is_max_clients() && self.has_peers() {
+            self.gate.update(|state| state.set_exempt(self.id, None));
+            return NextUpdate::AtRefresh;
         }
         if !self.recovery.node.settings.is_strict() {
             let interval_ms = self.gate.read(|state| state.refresh_interval_ms());
