@@ -173,12 +173,16 @@ fn a_node_that_starts_while_the_master_is_full_soon_meets_its_peer_on_redis_88()
 
 #[test]
 fn a_peer_that_has_missed_the_first_grant_guards_it() {
-    let mut deployment = start(UpstreamKind::OneServer, &format!("{GRACE}nodes.timeout = '1m'"));
+    let config = format!("{GRACE}nodes.timeout = '1m'");
+    let mut deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::OneServer), 1, &config);
     let mut master = deployment.upstream.master().side_wire();
+    deployment.upstream.master().await_watch_link();
+    deployment.add_node();
+    deployment.await_discovery();
     deployment.pause(1);
     let links = master.run("CLIENT LIST TYPE pubsub").text();
-    let link = links.lines().find(|line| line.contains(" name=lockgate:n1 ")).unwrap();
-    let id = link.split(' ').find_map(|field| field.strip_prefix("id=")).unwrap();
+    let ids = links.split_whitespace().filter_map(|field| field.strip_prefix("id=")?.parse::<u64>().ok());
+    let id = ids.max().unwrap();
     assert_eq!(master.run(&format!("CLIENT KILL ID {id}")), Reply::Int(1));
     let acquire = ["LOCK.ACQUIRE", &key("held"), "ann", "TTL", "60000"];
     eventually("the lock is granted", || deployment.client(0).try_call(&acquire).ok());
@@ -206,13 +210,14 @@ fn a_node_with_a_peer_grants_nothing_while_maxclients_keeps_it_from_the_register
     let deployment = start(UpstreamKind::OneServer, GRACE);
     let [mut master, mut monitor] = [(); 2].map(|()| deployment.upstream.master().side_wire());
     acquire_for(&deployment, 0, "before", 60_000);
+    let mut wire = deployment.nodes[0].wire();
+    wire.acquires("first", "ann");
     monitor.run("MONITOR");
     let is_refresh = |line: &String| line.contains("\"grantor:n0:") && !line.contains(" lua] ");
     let refresh = std::iter::repeat_with(|| monitor.reply().text()).find(is_refresh).unwrap();
     let address = refresh.split([' ', ']']).nth(2).unwrap();
     master.run("CONFIG SET maxclients 1");
     assert_eq!(master.run(&format!("CLIENT KILL ADDR {address}")), Reply::Int(1));
-    let mut wire = deployment.nodes[0].wire();
     let mut acquire = || wire.run("LOCK.ACQUIRE job ann TTL 30000");
     let refusal = eventually("its permit ends", || Some(acquire()).filter(|reply| reply.is_error("UNAVAILABLE")));
     assert!(format!("{refusal:?}").contains("could not register"), "{refusal:?}");
@@ -225,10 +230,14 @@ fn idle_nodes_keep_the_connections_that_a_guard_needs_at_maxclients() {
     let mut deployment = start(UpstreamKind::OneServer, GRACE);
     deployment.await_first_grants();
     let mut wire = deployment.nodes[0].wire();
+    wire.acquires("first", "ann");
+    wire.releases("first", "ann");
     // The bounds fall after 5 s, and a node without peers closes its connection 30 s later.
     std::thread::sleep(Duration::from_secs(38));
-    deployment.upstream.master().side_wire().run("CONFIG SET maxclients 1");
+    let mut master = deployment.upstream.master().side_wire();
+    master.run("CONFIG SET maxclients 1");
     wire.run(&format!("LOCK.ACQUIRE {} ann TTL 60000", key("held"))).int();
+    await_register_read(&mut master, "n1");
     deployment.nodes[0].kill();
     deployment.upstream.fail(Failure::EmptyRestart);
     ask_until_decided(&mut deployment.client(1), &key("held")).unwrap_err();
