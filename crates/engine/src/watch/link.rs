@@ -50,12 +50,12 @@ pub enum WatchReply {
 }
 
 pub fn is_transient_error(refusal: &[u8]) -> bool {
-    ["LOADING", "MASTERDOWN", "BUSY", "CLUSTERDOWN", "TRYAGAIN", "OOM"]
-        .iter()
-        .any(|code| refusal.starts_with(code.as_bytes()))
+    ["LOADING", "MASTERDOWN", "BUSY", "CLUSTERDOWN", "TRYAGAIN"].iter().any(|code| refusal.starts_with(code.as_bytes()))
 }
 
 /// When to retry a command that the upstream answered with the error `refusal`.
 pub fn retry_time_after_error(refusal: &[u8], now: MonotonicTime) -> MonotonicTime {
-    now.plus_ms(if is_transient_error(refusal) { TRANSIENT_ERROR_RETRY_MS } else { ACL_DENIED_RETRY_MS })
+    // A master can stay full for long. Its refusal therefore counts as a missing capability, for which there is a fallback.
+    let may_end_soon = is_transient_error(refusal) || refusal.starts_with(b"OOM ");
+    now.plus_ms(if may_end_soon { TRANSIENT_ERROR_RETRY_MS } else { ACL_DENIED_RETRY_MS })
 }

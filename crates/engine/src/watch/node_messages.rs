@@ -203,7 +203,6 @@ impl NodeMessenger {
         self.is_subscribed = refusal.is_none();
         match refusal {
             None => self.node.membership.roster().on_subscribed(now),
-            Some(line) if is_transient_error(line) => {}
             Some(line) => self.node.store.capabilities().mark_missing(Capability::PubSub, line),
         }
         self.detection_table.request_sync();
