@@ -126,7 +126,7 @@ fn script_tokens(command: &[u8]) -> Vec<Vec<u8>> {
 enum CommandKind {
     /// A delete cannot grant a lock, so it is safe to assume that a silent master had the key.
     Delete,
-    /// A script that reads a lease's remaining time, which a library returns as its refusal. No two masters need agree on that time.
+    /// A script that returns a lease's remaining time, as Redisson does for a refusal. No two masters need agree on that time.
     TimedScript,
     Other,
 }
@@ -135,10 +135,13 @@ impl CommandKind {
     fn of(command: &[u8]) -> Self {
         let mut words = args(command);
         let name = words.next().unwrap_or_default().to_ascii_lowercase();
-        let reads_time = |text: &[u8]| text.windows(4).any(|part| part.eq_ignore_ascii_case(b"pttl"));
+        let returns_time = |text: &[u8]| {
+            let text = String::from_utf8_lossy(text).to_ascii_lowercase().replace('"', "'");
+            text.contains("return redis.call('pttl'")
+        };
         match name.as_slice() {
             b"del" | b"unlink" | b"getdel" | b"delex" | b"delifeq" => Self::Delete,
-            b"eval" if words.next().is_some_and(reads_time) => Self::TimedScript,
+            b"eval" if words.next().is_some_and(returns_time) => Self::TimedScript,
             _ => Self::Other,
         }
     }
@@ -157,9 +160,10 @@ fn majority_reply(replies: &[Vec<u8>], total: usize, kind: CommandKind) -> Optio
     };
     if kind == CommandKind::TimedScript {
         // 0 and 1 can mean no and yes.
-        let times: Vec<i64> = replies.iter().filter_map(|reply| number(reply)).filter(|ms| *ms > 1).collect();
-        if let Some(shortest) = times.iter().min().filter(|_| times.len() >= majority) {
-            return Some(format!(":{shortest}\r\n").into_bytes());
+        let mut times: Vec<i64> = replies.iter().filter_map(|reply| number(reply)).filter(|ms| *ms > 1).collect();
+        times.sort_unstable_by_key(|ms| std::cmp::Reverse(*ms));
+        if let Some(reached) = times.get(majority - 1) {
+            return Some(format!(":{reached}\r\n").into_bytes());
         }
     }
     // For integers, use the highest number that a majority reached. A key counts as deleted even if one master did not have it.
@@ -188,6 +192,17 @@ mod tests {
     use super::CommandKind::{Delete, Other, TimedScript};
 
     #[test]
+    fn only_a_script_that_returns_the_time_itself_is_timed() {
+        let kind = |text: &str| {
+            super::CommandKind::of(format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{text}\r\n$1\r\n0\r\n", text.len()).as_bytes())
+        };
+        assert!(kind("if free then return nil end return redis.call('pttl', KEYS[1]);") == TimedScript);
+        assert!(
+            kind("if free then return redis.call('incr', KEYS[2]) end return -redis.call('pttl', KEYS[1])") == Other
+        );
+    }
+
+    #[test]
     fn the_majority_reply_is_returned() {
         let decide = |replies: &[&str], kind| {
             let replies: Vec<Vec<u8>> = replies.iter().map(|reply| format!("{reply}\r\n").into_bytes()).collect();
@@ -204,6 +219,7 @@ mod tests {
         assert_eq!(majority_reply(&[":1"]), None);
         assert_eq!(majority_reply(&[":900", ":899"]), None);
         assert_eq!(decide(&[":900", ":899"], TimedScript), some(":899"));
+        assert_eq!(decide(&[":900", ":5", ":900"], TimedScript), some(":900"));
         for grant in [":0", ":1", "$-1"] {
             assert_eq!(decide(&[":900", grant], TimedScript), None, "{grant}");
             assert_eq!(decide(&[grant, ":900", ":899"], TimedScript), some(":899"));
