@@ -221,6 +221,10 @@ fn a_node_with_a_peer_grants_nothing_while_maxclients_keeps_it_from_the_register
     let mut acquire = || wire.run("LOCK.ACQUIRE job ann TTL 30000");
     let refusal = eventually("its permit ends", || Some(acquire()).filter(|reply| reply.is_error("UNAVAILABLE")));
     assert!(format!("{refusal:?}").contains("could not register"), "{refusal:?}");
+    let stats = master.run("INFO stats").text();
+    let rejected: u64 =
+        stats.lines().find_map(|line| line.strip_prefix("rejected_connections:")?.parse().ok()).unwrap();
+    assert!(rejected < 500, "a waiting call has made the node connect {rejected} times");
     master.run("CONFIG SET maxclients 1000");
     eventually("it grants again", || matches!(acquire(), Reply::Int(_)).then_some(()));
 }

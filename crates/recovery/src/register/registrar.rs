@@ -9,6 +9,7 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_core::recovery::{SlotPlacements, SlotSet};
 use lockgate_node::peers::{RpcRequest, WantsResponse};
 use lockgate_store::{KeyLayout, StoreError};
+use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::{Epoch, EpochGate};
 use lockgate_upstream::lock_masters::LockMaster;
@@ -51,6 +52,8 @@ enum NextUpdate {
     Now,
     Soon,
     AtRefresh,
+    /// At the next refresh, and no sooner if a call asks for an update.
+    AfterRefusal,
 }
 
 /// Runs until dropped.
@@ -116,6 +119,10 @@ impl Registrar<'_> {
                 NextUpdate::Now if pause == PAUSE_MIN => Duration::ZERO,
                 NextUpdate::Now | NextUpdate::Soon => pause.min(interval),
                 NextUpdate::AtRefresh => interval,
+                NextUpdate::AfterRefusal => {
+                    tokio::time::sleep(interval).await;
+                    continue;
+                }
             };
             pause = if matches!(next, NextUpdate::AtRefresh) { PAUSE_MIN } else { (pause * 3 / 2).min(PAUSE_MAX) };
             // Calls ask for an update as long as they get no permit, which must not make this a busy loop.
@@ -179,11 +186,16 @@ impl Registrar<'_> {
             return NextUpdate::Soon;
         }
         // The peers would guard no lease that the register does not cover.
-        if error.is_max_clients() && self.has_peers() {
+        let is_strict = self.recovery.node.settings.is_strict();
+        if !is_strict && error.is_max_clients() && self.has_peers() {
+            static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+            if let Some(times) = LOG_LIMITER.record_occurrence() {
+                tracing::warn!(master = %self.epoch.address, times, "no LOCK.* lease is granted or extended: the master is at maxclients");
+            }
             self.gate.update(|state| state.set_exempt(self.id, None));
-            return NextUpdate::AtRefresh;
+            return NextUpdate::AfterRefusal;
         }
-        if !self.recovery.node.settings.is_strict() {
+        if !is_strict {
             let interval_ms = self.gate.read(|state| state.refresh_interval_ms());
             let retry_ms = if error.is_permission_denied() { PERMISSION_RETRY_MS } else { interval_ms };
             self.refused_until = self.gate.now().plus_ms(retry_ms);
