@@ -172,6 +172,23 @@ fn a_node_that_starts_while_the_master_is_full_soon_meets_its_peer_on_redis_88()
 }
 
 #[test]
+fn a_node_that_a_full_master_lets_not_subscribe_still_guards_its_peer_on_redis_88() {
+    let mut deployment = Deployment::start(Upstream::from(RedisServer::start_with(ServerKind::Redis88, &[])), 1, GRACE);
+    let mut master = deployment.upstream.master().side_wire();
+    deployment.client(0).acquire_for_a_minute("held", "ann");
+    assert_eq!(master.run("CONFIG SET maxmemory 1").text(), "OK");
+    deployment.add_node();
+    eventually("the master has refused to list the new node", || {
+        let reasons = deployment.client(1).run("LOCK.HEALTH").field("reasons");
+        reasons.items().iter().any(|reason| reason.field("code").text().starts_with("unprotected_")).then_some(())
+    });
+    await_refreshes(&mut master);
+    deployment.nodes[0].kill();
+    deployment.upstream.fail(Failure::EmptyRestart);
+    ask_until_decided(&mut deployment.client(1), &key("held")).unwrap_err();
+}
+
+#[test]
 fn a_peer_that_has_missed_the_first_grant_guards_it() {
     let config = format!("{GRACE}nodes.timeout = '1m'");
     let mut deployment = Deployment::start(Upstream::for_failovers(UpstreamKind::OneServer), 1, &config);
@@ -198,8 +215,12 @@ fn await_register_read(master: &mut Wire, node: &str) {
     eventually("the node has joined", || {
         format!("{:?}", master.run("HKEYS lockgate:nodes")).contains(&format!("node:{node}:")).then_some(())
     });
-    // It reads the register at least as often as its peer refreshes it.
-    for _ in 0..3 {
+    await_refreshes(master);
+}
+
+/// A node reads the register about as often as its peer refreshes it.
+fn await_refreshes(master: &mut Wire) {
+    for _ in 0..6 {
         let before = master.run("HVALS lockgate:nodes");
         eventually("the register is refreshed", || (master.run("HVALS lockgate:nodes") != before).then_some(()));
     }
