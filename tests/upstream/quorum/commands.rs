@@ -241,6 +241,18 @@ fn a_script_is_refused_with_the_remaining_time_if_only_two_masters_have_the_lock
 }
 
 #[test]
+fn a_lock_in_a_hash_is_released_although_a_rival_has_overtaken_it_on_the_first_master() {
+    let quorum = start_initialized_quorum();
+    for (master, holder) in quorum.masters.iter().zip(["bob", "ann", "ann"]) {
+        pipeline(&mut master.side_wire(), &[&format!("HSET lock:a {holder} 1"), "PEXPIRE lock:a 600000"]);
+    }
+    let release = "if redis.call('hexists', KEYS[1], 'ann') == 0 then return 0 end redis.call('set', KEYS[2], 1) \
+        return redis.call('del', KEYS[1])";
+    assert_eq!(eval(&mut quorum.lockgate.wire(), release, "2 lock:a latch"), Reply::Int(1));
+    eventually("nobody has it", || (key_counts(&quorum, "lock:a") == [0; 3]).then_some(()));
+}
+
+#[test]
 fn every_way_to_send_a_command_reaches_the_quorum() {
     let quorum = Quorum::with(ServerKind::Redis70, "", "mode = 'off'");
     let large = "x".repeat(200_000);

@@ -141,14 +141,21 @@ impl QuorumRouter<'_> {
         is_confirmed
     }
 
-    /// Copies each key that a majority has, but the data master lacks, to the data master. Returns whether any key was copied.
-    pub(super) async fn restore_on_data_master(&self, keys: &[LockKey], locations: &[KeyLocation]) -> bool {
+    /// Copies each key that a majority has, but the data master lacks, to the data master. Returns whether any key was copied. With
+    /// `may_replace`, it also replaces a hold that only the data master has.
+    pub(super) async fn restore_on_data_master(
+        &self,
+        keys: &[LockKey],
+        locations: &[KeyLocation],
+        may_replace: bool,
+    ) -> bool {
         let mut has_copied = false;
         for (key, location) in keys.iter().zip(locations) {
-            let is_missing =
-                location.is_on_majority() && location.data_master_state().is_some_and(|first| !first.exists());
+            let Some(first) = location.data_master_state() else { continue };
+            let is_wrong = (location.is_on_majority() && !first.exists())
+                || (may_replace && location.is_outvoted_on_data_master());
             let Some(source) =
-                (1..location.state_per_master.len()).find(|index| is_missing && location.is_up_to_date_on(*index))
+                (1..location.state_per_master.len()).find(|index| is_wrong && location.is_up_to_date_on(*index))
             else {
                 continue;
             };
@@ -159,7 +166,7 @@ impl QuorumRouter<'_> {
                 state.is_copyable() && location.count_matching(state) > location.state_per_master.len() / 2
             };
             if let Some(state) = snapshot.filter(is_held) {
-                let replies = self.compare_and_set(&[0], key, &KeyState::absent(), &state).await;
+                let replies = self.compare_and_set(&[0], key, first, &state).await;
                 has_copied |= matches!(&replies[0], Some(Ok(reply)) if reply == b":1\r\n");
             }
         }

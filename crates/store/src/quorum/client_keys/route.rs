@@ -14,6 +14,8 @@ use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 
 /// How often the keys are looked up while the masters disagree about them, which happens while another node's write is in flight.
 const MAX_ROUTING_ATTEMPTS: u32 = 5;
+/// By this lookup, a write that another node has made on the data master has reached the others.
+const REPLACING_ATTEMPT: u32 = MAX_ROUTING_ATTEMPTS - 1;
 /// The delay before the keys are looked up a second time. It doubles with each further lookup.
 const ROUTING_RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -76,7 +78,7 @@ impl QuorumRouter<'_> {
                     keys[index]
                 )));
             }
-            if !self.restore_on_data_master(keys, &key_locations).await {
+            if !self.restore_on_data_master(keys, &key_locations, attempt >= REPLACING_ATTEMPT).await {
                 tokio::time::sleep(ROUTING_RETRY_DELAY * (1 << (attempt - 1))).await;
             }
         }
