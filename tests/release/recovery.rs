@@ -79,10 +79,13 @@ fn a_released_node_and_todays_restore_their_locks_together() {
             held.iter().for_each(|locks| locks.assert_held(&server, node));
         }
         assert_eq!(server.wire().run("EXISTS job:gone lock:gone"), Reply::Int(0));
-        for node in [&a, &b] {
-            let stats = await_reply(node, "LOCK.STATS", |stats| stats.field("reclaimed").int() >= 3);
-            assert_eq!(stats.field("reclaim_conflicts"), Reply::Int(0));
-        }
+        // Both nodes have copies of the native locks, and the faster one restores them.
+        let counts = |name| [&a, &b].map(|node| node.wire().run("LOCK.STATS").field(name).int());
+        eventually("each node has counted its share", || {
+            let [first, second] = counts("reclaimed");
+            (first.min(second) >= 1 && first + second >= 6).then_some(())
+        });
+        assert_eq!(counts("reclaim_conflicts"), [0, 0]);
     }
 }
 
