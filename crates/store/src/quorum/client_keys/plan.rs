@@ -120,15 +120,14 @@ impl KeyLocation {
         })
     }
 
-    /// Whether the data master has another hold of this hash or sorted set than the one on which a majority agrees exactly. A rival's
-    /// script leaves that, if it overtakes the holder's on this master only.
-    pub fn is_outvoted_on_data_master(&self) -> bool {
+    /// Whether the data master has another hold of this hash or sorted set than the other masters that have replied. A rival's script
+    /// leaves that, if it overtakes the holder's on this master only.
+    pub fn has_rival_on_data_master(&self) -> bool {
         let (KeyPlacement::Quorum(held), Some(first)) = (&self.placement, self.data_master_state()) else {
             return false;
         };
-        let is_rival_hold = !first.is_string() && first.is_copy_of(held) && first.is_copyable() && first.pttl > 0;
-        let exact_copies = (0..self.state_per_master.len()).filter(|index| self.is_up_to_date_on(*index)).count();
-        is_rival_hold && !self.hints.was_data_key && first.digest != held.digest && exact_copies >= self.majority_size()
+        let is_hold = !first.is_string() && first.is_copy_of(held) && first.is_copyable() && first.pttl > 0;
+        is_hold && !self.hints.was_data_key && first.digest != held.digest
     }
 
     pub fn count_matching(&self, state: &KeyState) -> usize {

@@ -152,25 +152,40 @@ impl QuorumRouter<'_> {
         let mut has_copied = false;
         for (key, location) in keys.iter().zip(locations) {
             let Some(first) = location.data_master_state() else { continue };
-            let is_wrong = (location.is_on_majority() && !first.exists())
-                || (may_replace && location.is_outvoted_on_data_master());
-            let Some(source) =
-                (1..location.state_per_master.len()).find(|index| is_wrong && location.is_up_to_date_on(*index))
-            else {
-                continue;
+            let snapshot = if may_replace && location.has_rival_on_data_master() {
+                self.agreed_snapshot(key, location.state_per_master.len()).await
+            } else if location.is_on_majority() && !first.exists() {
+                self.snapshot_of_a_copy(key, location).await
+            } else {
+                None
             };
-            let pending = self.send_key_state_script(&[source], ScriptArgs::new(&[&key.name], &[b"snapshot"]));
-            let reply = self.collect_all_replies(pending).await.swap_remove(source);
-            let snapshot = reply.and_then(|reply| KeyState::parse_all(&reply.ok()?)?.pop());
-            let is_held = |state: &KeyState| {
-                state.is_copyable() && location.count_matching(state) > location.state_per_master.len() / 2
-            };
-            if let Some(state) = snapshot.filter(is_held) {
+            if let Some(state) = snapshot.filter(KeyState::is_copyable) {
                 let replies = self.compare_and_set(&[0], key, first, &state).await;
                 has_copied |= matches!(&replies[0], Some(Ok(reply)) if reply == b":1\r\n");
             }
         }
         has_copied
+    }
+
+    async fn snapshots(&self, key: &LockKey, masters: &[usize]) -> Vec<KeyState> {
+        let pending = self.send_key_state_script(masters, ScriptArgs::new(&[&key.name], &[b"snapshot"]));
+        let replies = self.collect_all_replies(pending).await.into_iter();
+        replies.filter_map(|reply| KeyState::parse_all(&reply?.ok()?)?.pop()).collect()
+    }
+
+    /// The key on one master, if that still has what the majority has reported.
+    async fn snapshot_of_a_copy(&self, key: &LockKey, location: &KeyLocation) -> Option<KeyState> {
+        let total = location.state_per_master.len();
+        let source = (1..total).find(|index| location.is_up_to_date_on(*index))?;
+        self.snapshots(key, &[source]).await.pop().filter(|state| location.count_matching(state) > total / 2)
+    }
+
+    /// The key as a majority has it exactly, without the data master. A lookup compares collections only by type.
+    async fn agreed_snapshot(&self, key: &LockKey, total: usize) -> Option<KeyState> {
+        let states = self.snapshots(key, &Vec::from_iter(1..total)).await;
+        let is_agreed =
+            |state: &&KeyState| states.iter().filter(|other| other.digest == state.digest).count() > total / 2;
+        states.iter().find(is_agreed).cloned()
     }
 
     async fn compare_and_set(&self, targets: &[usize], key: &LockKey, old: &KeyState, new: &KeyState) -> MasterReplies {
