@@ -10,4 +10,6 @@ for i = 1, #ARGV, 2 do
     removed = removed + redis.call('HDEL', queue, node)
   end
 end
+-- Only the latest arrival may be left; see lib/queue.lua.
+if removed > 0 and #redis.call('HGETALL', queue) == 2 then redis.call('HDEL', queue, '\31') end
 return removed

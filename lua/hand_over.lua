@@ -56,7 +56,7 @@ end
 local value = redis.pcall('GET', lock.key)
 if type(value) == 'table' then
   -- The key is no lock, so nobody waits for it any more.
-  if lock.queue then redis.pcall('HDEL', lock.queue, lock.node) end
+  if lock.queue then require('lib.queue').remove(lock, lock.node) end
   return value
 end
 

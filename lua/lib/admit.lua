@@ -23,7 +23,7 @@ end
 local function read_queue(lock, group)
   local marker = group.marker
   if marker and marker.turn ~= '' and marker.turn ~= lock.node and tonumber(marker.turn_end) < group.now_ms then
-    redis.pcall('HDEL', lock.queue, marker.turn)
+    Queue.remove(lock, marker.turn)
     marker.turn, marker.turn_end, group.is_changed = '', '0', true
   end
   local queue = Queue.read(lock.queue, lock.node)

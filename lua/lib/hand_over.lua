@@ -20,7 +20,7 @@ local function give(lock, waiter, node, previous_fence)
   local failure = Lock.write(lock, value, 'PX', is_claim and request.claim_ms or request.lease:sub(2))
   if failure then return failure end
   if not is_claim then return {'handed', fence.number, request.call} end
-  if not is_own then redis.pcall('HDEL', lock.queue, node) end
+  if not is_own then Queue.remove(lock, node) end
   return {'claimed', value, is_own and request.call or ''}
 end
 

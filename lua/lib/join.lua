@@ -61,6 +61,7 @@ end
 -- The caller joins the group if the grant rule allows it and it passes no waiter that must be served first.
 local function ask_group(lock, group, request, caller, first, second)
   local queue = Admit.read_queue(lock, group)
+  Caller.arrive(lock, caller, queue)
   local best = Queue.best_two(lock, first, second, queue.own)
   if request.is_allowed and not Queue.goes_before(best, caller.waiter) and Admit.is_next(queue, caller.waiter, request.wanted.limit) then
     local fence = take(lock, group, request, queue, best)

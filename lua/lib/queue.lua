@@ -8,6 +8,10 @@
 --   lease      see lib/lock.lua, and lib/admit.lua for a shared or counted waiter
 --   level, call, the length of the owner, and then owner and meta as one field
 local RANK_DIGITS = 42
+-- This field has the latest arrival that no registration shows, in Unix µs. No node can have its name.
+local LATEST = '\31'
+-- The queues that this script has read, and that lack the field.
+local lacks_latest = {}
 
 -- Returns the rank if `text` is a waiter of `node`.
 local function valid_rank(node, text)
@@ -41,20 +45,25 @@ local function beats_rival(queue, waiter, node)
 end
 
 -- Reads the queue as `node` sees it: `own` is its registration, `others` lists those of the other nodes, and `rival` of `rival_node`
--- is the best of these. The key is Lockgate's own, so whatever is not a waiter is removed.
+-- is the best of these. No waiter has arrived after `latest_us`. The key is Lockgate's own, so whatever is not a waiter is removed.
 local function read(key, node)
-  local queue = {others = {}}
+  local queue = {others = {}, latest_us = 0}
   local fields = key and redis.pcall('HGETALL', key) or {}
   if fields.err then
     if not fields.err:find('WRONGTYPE', 1, true) then redis.call('HGETALL', key) end
     redis.call('DEL', key)
   end
   local others, rival_rank = queue.others, nil
+  if key then lacks_latest[key] = true end
   for i = 1, #fields, 2 do
     local its_node, waiter = fields[i], fields[i + 1]
     local rank = valid_rank(its_node, waiter)
-    if not rank then
+    local arrival_us = rank and rank:sub(2, 21) or (its_node == LATEST and #fields > 2 and waiter:match('^%d+$'))
+    if arrival_us then queue.latest_us = math.max(queue.latest_us, arrival_us) end
+    if not arrival_us then
       redis.call('HDEL', key, its_node)
+    elseif not rank then
+      lacks_latest[key] = false
     elseif its_node == node then
       queue.own = waiter
     else
@@ -75,14 +84,24 @@ local function read_own(lock)
   return read(lock.queue, lock.node).own
 end
 
+-- Removes the registration of `node`, and with the last one the queue.
+local function remove(lock, node)
+  if redis.pcall('HDEL', lock.queue, node) ~= 1 or lacks_latest[lock.queue] then return end
+  local fields = redis.pcall('HGETALL', lock.queue)
+  if #fields == 2 and fields[1] == LATEST then redis.pcall('HDEL', lock.queue, LATEST) end
+end
+
+-- Lets later callers rank behind a waiter that has arrived at `arrival_us`, even if the clock is set back. The queue must exist.
+local function record_arrival(lock, arrival_us)
+  lacks_latest[lock.queue] = false
+  redis.pcall('HSET', lock.queue, LATEST, string.format('%.0f', arrival_us))
+end
+
 -- Replaces this node's registration `own` with `waiter`; either may be nil. Errors are ignored, because an upstream that is out of
 -- memory must not keep a holder from releasing.
 local function register(lock, waiter, own)
   if waiter == own or not lock.queue then return end
-  if not waiter then
-    redis.pcall('HDEL', lock.queue, lock.node)
-    return
-  end
+  if not waiter then return remove(lock, lock.node) end
   redis.pcall('HSET', lock.queue, lock.node, waiter)
   local left_ms = redis.pcall('PTTL', lock.queue)
   if type(left_ms) == 'number' and lock.queue_ttl_ms - left_ms > 0 then redis.pcall('PEXPIRE', lock.queue, lock.queue_ttl_ms) end
@@ -106,5 +125,5 @@ end
 
 return {
   RANK_DIGITS = RANK_DIGITS, parse = parse, call_of = call_of, goes_before = goes_before, beats_rival = beats_rival, read = read,
-  read_own = read_own, register = register, insert = insert, best_two = best_two,
+  read_own = read_own, remove = remove, record_arrival = record_arrival, register = register, insert = insert, best_two = best_two,
 }

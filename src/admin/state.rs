@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
@@ -16,7 +16,6 @@ use super::terraform::store::StateStore;
 use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::Db;
 use lockgate_engine::LockReply;
-use lockgate_health::HealthStatus;
 use lockgate_proxy::ProxyHandle;
 use lockgate_proxy::session::run_as_service;
 use lockgate_resp::commands::lock_args::LockCommand;
@@ -25,9 +24,6 @@ use lockgate_telemetry::events::{AuditEvent, EventClient};
 use lockgate_telemetry::panic_guard::BoxedTask;
 use lockgate_upstream::router::Router;
 
-/// The readiness probe fails if a request to the upstream takes longer than this.
-const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
-const GRANT_TEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// For how long reads rely on the Redis port having been open. Each check costs the upstream a connection, and a dashboard reads often.
 const OPEN_PORT_MAX_AGE: Duration = Duration::from_secs(1);
 
@@ -94,36 +90,9 @@ impl AdminState {
 
     /// Whether this node should get connections, or why not.
     pub async fn readiness(&self) -> anyhow::Result<()> {
-        self.reachability().await?;
         let lock_service = self.proxy.lock_service().clone();
-        lock_service.upstream_health().start_failure().await.map(anyhow::Error::msg).map_or(Ok(()), Err)?;
-        let try_grant = async move |router: Rc<Router>| {
-            let health = lock_service.upstream_health();
-            // Writes are paused or a recovery is under way if this takes long, and reads are served meanwhile.
-            tokio::time::timeout(GRANT_TEST_TIMEOUT, health.grant_failure(&router)).await.ok().flatten()
-        };
-        let failure = self.run_on_admin_thread(try_grant).await.context("the test of a lock did not finish")?;
-        failure.map(anyhow::Error::msg).map_or(Ok(()), Err)
-    }
-
-    async fn reachability(&self) -> anyhow::Result<()> {
-        let health = self.proxy.lock_service().upstream_health();
-        if health.has_several_masters() {
-            let report = health.fresh_health_report().await;
-            // The masters of a quorum still serve data while they refuse locks or have no vote.
-            let answering = report.master_reports.iter().filter(|(_, master)| master.status != HealthStatus::Down);
-            let lacks_only_votes = 2 * answering.count() > report.master_reports.len()
-                && report.reasons.first().is_some_and(|cause| matches!(cause.code, "away" | "restart_guard"));
-            let is_down = report.status == HealthStatus::Down && !lacks_only_votes;
-            let cause = report.reasons.into_iter().next().filter(|_| is_down);
-            return cause.map_or(Ok(()), |cause| Err(anyhow!(cause.message)));
-        }
-        let is_reachable = self.run_on_admin_thread(ping_upstream).await == Some(true);
-        match health.unusable_reason().or_else(|| health.unconfirmed_reason()) {
-            Some(reason) => Err(anyhow!(reason)),
-            None if is_reachable => Ok(()),
-            None => Err(anyhow!("the upstream does not answer")),
-        }
+        let test = async move |router: Rc<Router>| lock_service.upstream_health().readiness(&router).await;
+        self.run_on_admin_thread(test).await.context("the test of a lock did not finish")?.map_err(anyhow::Error::msg)
     }
 
     /// Returns `None` if the work did not finish, because the server is stopping or the work panicked.
@@ -152,16 +121,6 @@ fn current_client() -> EventClient {
     let name = CLIENT_NAME.try_get().unwrap_or_default();
     let client = EventClient::new(id, b"(admin)");
     EventClient { label: ClientLabel::new(address.to_string().as_bytes(), &name, &client.user), ..client }
-}
-
-/// A server that cannot save refuses `PING`, although it serves reads.
-fn is_serving(ping_reply: &[u8]) -> bool {
-    ping_reply == b"+PONG\r\n" || ping_reply.starts_with(b"-MISCONF")
-}
-
-async fn ping_upstream(router: Rc<Router>) -> bool {
-    let ping = router.service_caller(router.url_db()).call(b"*1\r\n$4\r\nPING\r\n".to_vec());
-    matches!(tokio::time::timeout(READINESS_TIMEOUT, ping).await, Ok(Ok(reply)) if is_serving(&reply))
 }
 
 pub(super) type SharedState = Arc<AdminState>;

@@ -28,6 +28,8 @@ use take_over::{ListenerHandoff, PendingProcessTakeOver};
 const EMBEDDED_REDIS_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// In a zero-downtime restart, the old and the new process wait at most this long to discover each other as nodes.
 const NODE_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the new process may take to become ready, besides the wait of a cold start. The old one waits a minute for it.
+const TAKE_OVER_READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// In a zero-downtime restart, the new process appends this to its node ID if the old process has the same ID.
 const RESTART_NODE_ID_SUFFIX: &str = ".2";
 
@@ -44,6 +46,8 @@ pub enum ServeError {
     Admin(#[from] AdminStartError),
     #[error("cannot take over from the running Lockgate: {0}; stop it, and start this one without --take-over")]
     TakeOver(std::io::Error),
+    #[error("not taking over, because this process is not ready: {0}; the running Lockgate keeps serving")]
+    NotReady(String),
     #[error("cannot start the signal thread: {0}")]
     Signals(std::io::Error),
 }
@@ -67,6 +71,13 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     let logger = Arc::clone(&log);
     live.on_change(move |config| logger.set_level(config.log.level));
     let mut running = proxy::start_proxy(Arc::clone(&config), Arc::clone(&live), master_source, &mut inheritance)?;
+    if pending_take_over.as_ref().is_some_and(|pending| pending.is_old_process_ready)
+        && let Err(why) = running.handle().wait_until_ready(TAKE_OVER_READY_TIMEOUT + config.failover.grace)
+    {
+        running.drain(config.drain_timeout, true);
+        return Err(ServeError::NotReady(why));
+    }
+    running.accept_clients();
     let is_explicit = loaded.origins.contains_key("admin");
     let mut admin = start_admin(&config, is_explicit, running.handle(), &mut inheritance)?;
     for address in inheritance.sockets.unused_addresses() {
@@ -87,7 +98,9 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     let mut sockets = running.take_listener_fds();
     sockets.extend(admin.as_mut().and_then(|admin| admin.socket.take()));
     let offer = ListenerHandoff::new(running.handle().lock_service().node_id(), sockets);
-    take_over::spawn_handoff_thread(&running.address(), offer.clone(), move |node| {
+    let handle = running.handle();
+    let is_ready = move || handle.wait_until_ready(Duration::ZERO).is_ok();
+    take_over::spawn_handoff_thread(&running.address(), offer.clone(), is_ready, move |node| {
         let _ = event_tx.send(LifecycleEvent::TakenOver(node));
     });
 
@@ -168,7 +181,9 @@ fn wait_for_peer_node(handle: &ProxyHandle, node: &str) {
     }
 }
 
-fn prepare_upstream(config: &Config) -> Result<(Option<EmbeddedUpstream>, MasterSource), EmbeddedStartError> {
+pub(crate) fn prepare_upstream(
+    config: &Config,
+) -> Result<(Option<EmbeddedUpstream>, MasterSource), EmbeddedStartError> {
     match &config.upstream {
         Upstream::Standalone(endpoint) => Ok((None, MasterSource::Single(endpoint.clone()))),
         Upstream::Sentinel(sentinels) => Ok((None, MasterSource::Sentinels(sentinels.clone()))),

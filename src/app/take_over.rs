@@ -1,5 +1,5 @@
 //! Zero-downtime restart on one host (`lockgate serve --take-over`). The new process receives the listening sockets, and the old one shuts
-//! down once the new one is serving. No connection is refused, because the sockets are never closed.
+//! down once the new one is serving, which that does only when it is ready. No connection is refused, because the sockets are never closed.
 //!
 //! The processes communicate over an abstract unix socket named after `listen`, in the same network namespace as that address. Only
 //! processes of the same user, and root, receive the sockets.
@@ -7,6 +7,7 @@
 //! ```text
 //! old → new    node <name>        the old process's node ID
 //! old → new    socket (+ fd)      once for each listening socket
+//! old → new    unready            if it is not ready itself, so that any process may replace it
 //! old → new    end
 //! new → old    serving <name>     the old process starts draining
 //! ```
@@ -55,11 +56,12 @@ impl ListenerHandoff {
 pub(super) fn spawn_handoff_thread(
     address: &str,
     offer: ListenerHandoff,
+    is_ready: impl Fn() -> bool + Send + 'static,
     on_taken_over: impl FnOnce(String) + Send + 'static,
 ) {
     let address = address.to_owned();
     let spawned = std::thread::Builder::new().name("take-over".to_owned()).spawn(move || {
-        match wait_for_new_process(&address, &offer) {
+        match wait_for_new_process(&address, &offer, is_ready) {
             Ok(name) => on_taken_over(name),
             Err(error) => tracing::warn!(%error, "no other Lockgate can take over from this one"),
         }
@@ -69,7 +71,7 @@ pub(super) fn spawn_handoff_thread(
     }
 }
 
-fn wait_for_new_process(address: &str, offer: &ListenerHandoff) -> io::Result<String> {
+fn wait_for_new_process(address: &str, offer: &ListenerHandoff, is_ready: impl Fn() -> bool) -> io::Result<String> {
     let listener = seqpacket_socket()?;
     let name = handoff_socket_address(address)?;
     // The previous Lockgate process may still be bound to this socket name, so binding is retried until it has finished.
@@ -82,7 +84,7 @@ fn wait_for_new_process(address: &str, offer: &ListenerHandoff) -> io::Result<St
     listen(&listener, 4)?;
     loop {
         let successor = accept_with(&listener, SocketFlags::CLOEXEC)?;
-        match send_listening_sockets(&successor, offer) {
+        match send_listening_sockets(&successor, offer, &is_ready) {
             Ok(name) => return Ok(name),
             Err(error) => tracing::warn!(%error, "the new Lockgate failed to take over; this one keeps serving"),
         }
@@ -90,9 +92,14 @@ fn wait_for_new_process(address: &str, offer: &ListenerHandoff) -> io::Result<St
 }
 
 /// Sends the sockets to the successor, and returns its node ID once it is serving.
-fn send_listening_sockets(successor: &OwnedFd, offer: &ListenerHandoff) -> io::Result<String> {
+fn send_listening_sockets(
+    successor: &OwnedFd,
+    offer: &ListenerHandoff,
+    is_ready: impl Fn() -> bool,
+) -> io::Result<String> {
     check_peer_uid(successor, true)?;
     set_socket_timeout(successor, Timeout::Recv, Some(SOCKET_HANDOFF_TIMEOUT))?;
+    let is_ready = is_ready();
     {
         let offered = offer.0.lock();
         let Some((node, sockets)) = offered.as_ref() else {
@@ -105,6 +112,9 @@ fn send_listening_sockets(successor: &OwnedFd, offer: &ListenerHandoff) -> io::R
             let mut control = SendAncillaryBuffer::new(&mut space);
             control.push(SendAncillaryMessage::ScmRights(&fds));
             sendmsg(successor, &[IoSlice::new(b"socket")], &mut control, SendFlags::NOSIGNAL)?;
+        }
+        if !is_ready {
+            send(successor, b"unready", SendFlags::NOSIGNAL)?;
         }
         send(successor, b"end", SendFlags::NOSIGNAL)?;
     }
@@ -119,6 +129,7 @@ pub(super) struct PendingProcessTakeOver {
     old_process_socket: OwnedFd,
     /// The old process's node ID.
     pub old_node_id: String,
+    pub is_old_process_ready: bool,
 }
 
 /// Receives the listening sockets of the Lockgate running on `address`, or returns `None` if there is none. Retries while
@@ -142,11 +153,18 @@ pub(super) fn receive_listening_sockets(
     set_socket_timeout(&old_process_socket, Timeout::Recv, Some(SOCKET_HANDOFF_TIMEOUT))?;
     let mut old_node_id = String::new();
     let mut sockets = Vec::new();
+    let mut is_old_process_ready = true;
     loop {
         let (payload, fd) = receive_with_fd(&old_process_socket)?;
         match (payload.as_slice(), fd) {
             (b"socket", Some(socket)) => sockets.push(socket),
-            (b"end", _) => return Ok(Some((PendingProcessTakeOver { old_process_socket, old_node_id }, sockets))),
+            (b"unready", _) => is_old_process_ready = false,
+            (b"end", _) => {
+                return Ok(Some((
+                    PendingProcessTakeOver { old_process_socket, old_node_id, is_old_process_ready },
+                    sockets,
+                )));
+            }
             (payload, _) if payload.starts_with(b"node ") => {
                 old_node_id = String::from_utf8_lossy(&payload[5..]).into_owned()
             }
@@ -211,14 +229,14 @@ mod tests {
         assert!(receive_listening_sockets(&name, || false).unwrap().is_none(), "there is no predecessor yet");
         let (name_tx, name_rx) = mpsc::channel();
         let offer = ListenerHandoff::new("north", vec![first.into()]);
-        spawn_handoff_thread(&name, offer.clone(), move |name| name_tx.send(name).unwrap());
+        spawn_handoff_thread(&name, offer.clone(), || false, move |name| name_tx.send(name).unwrap());
         let connect_successor =
             || receive_listening_sockets(&name, || true).unwrap().expect("the predecessor offers its sockets");
         // A successor that exits before it serves has no effect.
         drop(connect_successor());
         assert!(name_rx.try_recv().is_err());
         let (pending, sockets) = connect_successor();
-        assert_eq!((pending.old_node_id.as_str(), sockets.len()), ("north", 1));
+        assert_eq!((pending.old_node_id.as_str(), sockets.len(), pending.is_old_process_ready), ("north", 1, false));
         let second = TcpListener::from(sockets.into_iter().next().unwrap());
         assert_eq!(second.local_addr().unwrap(), address);
         pending.confirm_serving("south");

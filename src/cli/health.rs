@@ -14,6 +14,8 @@ pub(super) struct NodeHealth {
     pub reasons: Vec<String>,
     /// The reason that tells of a restart guard which stops grants. That of one master of a quorum does not.
     pub guard: Option<String>,
+    /// Why an acquire of a free lock would fail or be held back.
+    pub grant_obstacle: Option<String>,
     pub upstreams: Vec<UpstreamState>,
 }
 
@@ -42,6 +44,7 @@ impl NodeHealth {
                 .iter()
                 .map(|reason| map_text(reason, "says"))
                 .find(|says| says.contains(END_GUARD_COMMAND)),
+            grant_obstacle: Some(map_text(health, "grant_obstacle")).filter(|text| !text.is_empty()),
             upstreams: upstreams.collect(),
         })
     }

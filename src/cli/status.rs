@@ -20,14 +20,14 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONTENDED_LOCKS: usize = 5;
 const MAX_DETECTED_FAMILIES: usize = 20;
 
-/// Prints the summary. Exits with 1 if the node does not answer or cannot grant locks.
+/// Prints the summary. Exits with 1 if the node does not answer, or would not grant a free lock at once.
 pub(super) fn print_status(server: &ServerTarget, as_json: bool) -> CliResult {
     let snapshot = connect(server)
         .and_then(|mut client| fetch_snapshot(&mut client, None, None))
         .map_err(|error| fail(server.diagnose_error(&error)))?;
     let address = server.to_string();
     if as_json { print_json(status_json(&address, &snapshot)) } else { print(&format_status(&address, &snapshot)) }?;
-    if snapshot.health.as_ref().is_some_and(|health| health.is_down() || health.guard.is_some()) {
+    if snapshot.health.as_ref().is_some_and(|health| health.grant_obstacle.is_some()) {
         Err(ExitCode::from(EXIT_FAILURE))
     } else {
         Ok(())
@@ -52,6 +52,8 @@ fn format_status(address: &str, snapshot: &Snapshot) -> String {
         Some(health) => {
             line("health", &format!("{} ({} of 100)", health.status, health.score));
             health.reasons.iter().for_each(|reason| line("", reason));
+            let unsaid = health.grant_obstacle.iter().filter(|obstacle| !health.reasons.contains(obstacle));
+            unsaid.for_each(|obstacle| line("no grants", obstacle));
             health.upstreams.iter().for_each(|upstream| line("upstream", &upstream.describe(now_ms())));
         }
         None => line("health", &format!("unknown: {}", snapshot.health_error.as_deref().unwrap_or_default())),
@@ -130,7 +132,7 @@ fn status_json(address: &str, snapshot: &Snapshot) -> serde_json::Value {
     json!({
         "address": address, "node": snapshot.node_id, "version": snapshot.version, "mode": snapshot.mode, "uptime": snapshot.uptime_s,
         "status": health.map(|health| &health.status), "health_score": health.map(|health| health.score),
-        "reasons": health.map(|health| &health.reasons),
+        "reasons": health.map(|health| &health.reasons), "grant_obstacle": health.map(|health| &health.grant_obstacle),
         "upstreams": upstreams.collect::<Vec<_>>(), "nodes": nodes.collect::<Vec<_>>(),
         "locks": snapshot.lock_count(), "waiters": snapshot.waiter_count(), "is_partial": snapshot.is_lock_list_partial(),
         "freezes": freezes, "errors": errors.into_iter().flatten().collect::<Vec<_>>(),

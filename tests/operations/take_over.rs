@@ -38,6 +38,34 @@ fn reconnect_loop(addr: SocketAddr, should_stop: &AtomicBool) -> usize {
 }
 
 #[test]
+fn a_process_that_does_not_become_ready_replaces_only_one_that_is_not() {
+    let mut server = RedisServer::start();
+    let mut old = Lockgate::serve(&["--upstream", &server.url()], None);
+    let addr = old.addr();
+    old.wire().acquires("job", "ann");
+    let closed_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let should_stop = &AtomicBool::new(false);
+    thread::scope(|scope| {
+        let client = scope.spawn(move || reconnect_loop(addr, should_stop));
+        let urls = [format!("redis://{closed_port}"), format!("redis://nobody:wrong@{}", server.addr())];
+        let outputs = urls.map(|url| {
+            let mut serve = Command::new(tools::binary());
+            serve.args(["serve", "--take-over", "--listen", &addr.to_string(), "--upstream", &url]);
+            serve.env("LOCKGATE_FAILOVER_GRACE", "1s").output().unwrap()
+        });
+        should_stop.store(true, Ordering::Relaxed);
+        assert!(client.join().unwrap() > 0);
+        for output in outputs {
+            let complaint = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.code() == Some(1) && complaint.contains("not taking over"), "{complaint}");
+        }
+    });
+    assert!(old.is_running());
+    server.kill();
+    successor(&mut old, &server, "");
+}
+
+#[test]
 fn no_connection_is_refused_while_one_process_follows_another() {
     let server = RedisServer::start();
     // With no running process to take over from, it starts normally.

@@ -105,6 +105,8 @@ settings! {
         promote_after: Option<Duration> = None, applies(AtRunTime);
         /// Replicas that must have a grant before it is returned: a number or "majority"; 0 does not wait.
         wait_replicas: ReplicaRequirement = ReplicaRequirement::NotRequired;
+        /// Grant native locks on a master that evicts keys, although a lock that it evicts gets a second holder.
+        allow_eviction: bool = false, applies(AtRunTime);
         /// If a SET NX cannot be queued, forward it as a plain command (true) or return an error (false).
         fallback: bool = true, applies(AtRunTime);
         /// After the upstream has been down for links.hold, close the connection (close) or return UNAVAILABLE (error).

@@ -1,4 +1,6 @@
-//! The health reasons of the restart guard and of `failover.strict`. No I/O.
+//! The health reasons of the restart guard, of `failover.strict` and of a master that evicts. No I/O.
+
+use lockgate_core::recovery::EVICTION_ADVICE;
 
 use crate::{HealthReason, HealthReport};
 
@@ -11,8 +13,11 @@ const UNLISTED_NODES_PENALTY: u8 = 10;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GuardProblems {
-    /// Why this node cannot register with a master.
+    /// Why this node cannot register with a master, and so grants nothing there.
     pub obstacle: Option<String>,
+    pub is_strict: bool,
+    /// Why it cannot, and grants there all the same.
+    pub exemption: Option<String>,
     pub guard: Option<RestartGuard>,
     /// The live peers that no master lists as grantors.
     pub unlisted_nodes: Vec<String>,
@@ -28,10 +33,22 @@ pub struct RestartGuard {
 }
 
 impl HealthReport {
+    pub fn with_eviction_stop(self, stops_grants: bool) -> HealthReport {
+        let message = || format!("no LOCK.* lock is granted on a master that evicts keys; {EVICTION_ADVICE}");
+        let added =
+            stops_grants.then(|| HealthReason { code: "evicted", penalty: NO_GRANTS_PENALTY, message: message() });
+        let reasons = self.reasons.iter().cloned().chain(added).collect();
+        self.with_reasons(reasons)
+    }
+
     pub fn with_guard_problems(self, problems: Option<GuardProblems>) -> HealthReport {
-        let Some(GuardProblems { obstacle, guard, unlisted_nodes }) = problems else { return self };
-        let obstacle =
-            obstacle.map(|message| HealthReason { code: "strict_refused", penalty: NO_GRANTS_PENALTY, message });
+        let Some(GuardProblems { obstacle, is_strict, exemption, guard, unlisted_nodes }) = problems else {
+            return self;
+        };
+        let code = if is_strict { "strict_refused" } else { "register_refused" };
+        let obstacle = obstacle.map(|message| HealthReason { code, penalty: NO_GRANTS_PENALTY, message });
+        // Its cause has a reason of its own, which lowers the score.
+        let exemption = exemption.map(|message| HealthReason { code: "no_register", penalty: 0, message });
         let guard = guard.map(|RestartGuard { left_ms, slot_count, until }| {
             let place = slot_count.map(|count| format!(" in {count} slots")).unwrap_or_default();
             let message = format!(
@@ -45,7 +62,8 @@ impl HealthReport {
             let message = format!("failover.strict does not hold until these nodes have it too: {}", nodes.join(", "));
             HealthReason { code: "strict_partial", penalty: UNLISTED_NODES_PENALTY, message }
         });
-        let reasons = self.reasons.iter().cloned().chain(obstacle).chain(guard).chain(unlisted).collect();
+        let reasons =
+            self.reasons.iter().cloned().chain(obstacle).chain(exemption).chain(guard).chain(unlisted).collect();
         self.with_reasons(reasons)
     }
 }

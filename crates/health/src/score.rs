@@ -2,6 +2,7 @@
 
 use super::{HealthThresholds, LinkPoolUsage, ServerInfo, UpstreamMeasurements};
 use lockgate_core::domain::MonotonicTime;
+use lockgate_core::recovery::Eviction;
 
 /// How long a connection failure lowers the score, in ms.
 const FAILURE_PENALTY_WINDOW_MS: u64 = 60_000;
@@ -74,6 +75,21 @@ impl HealthReport {
         HealthReport { status, score, reasons, ..self }
     }
 
+    /// The report of each master.
+    pub fn of_masters(&self) -> impl Iterator<Item = &HealthReport> {
+        self.master_reports.iter().map(|(_, report)| report).chain(self.master_reports.is_empty().then_some(self))
+    }
+
+    /// That of the master which is nearest to losing a lock by it.
+    pub fn eviction(&self) -> Eviction {
+        self.of_masters().filter_map(|master| Some(master.server_info.as_ref()?.1.eviction)).max().unwrap_or_default()
+    }
+
+    /// The first reason for which an acquire of a free lock fails or is held back, on any master.
+    pub fn grant_obstacle(&self) -> Option<&HealthReason> {
+        self.reasons.iter().find(|reason| reason.penalty == DOWN_PENALTY || GRANT_OBSTACLES.contains(&reason.code))
+    }
+
     /// Returns the report of the master at `address`. An upstream with a single master has only one report, so `self` is returned.
     pub fn for_server(&self, address: &str) -> Option<&HealthReport> {
         if self.master_reports.is_empty() {
@@ -85,6 +101,8 @@ impl HealthReport {
 
 /// Points off the health score for a problem that prevents granting any lock.
 pub(super) const DOWN_PENALTY: u8 = 100;
+/// The reasons that stop grants although the status is not `down`, and that the test of a lock does not show.
+const GRANT_OBSTACLES: [&str; 5] = ["evicted", "starting", "unconfirmed", "strict_refused", "register_refused"];
 /// A health score below this value makes the status `degraded`.
 const MIN_OK_SCORE: u8 = 80;
 

@@ -1,7 +1,8 @@
 //! Parses the health-related fields of a server's `INFO` reply.
 
-use lockgate_upstream::ReplicationInfo;
+use lockgate_core::recovery::Eviction;
 use lockgate_upstream::replica_list::ListedReplica;
+use lockgate_upstream::{ReplicationInfo, info_field};
 
 /// A replica whose last acknowledgement is this many seconds old counts as lagging: a failover to it would lose writes.
 const MAX_REPLICA_LAG_S: u64 = 10;
@@ -15,6 +16,7 @@ pub struct ServerInfo {
     /// `maxmemory` in bytes; 0 means no limit.
     pub memory_max_bytes: u64,
     pub eviction_policy: String,
+    pub eviction: Eviction,
     /// `master` or `slave`.
     pub role: String,
     pub replicas: u64,
@@ -67,6 +69,7 @@ impl ServerInfo {
                 _ => {}
             }
         }
+        parsed.eviction = Eviction::from_info(|name| info_field(info.as_bytes(), name));
         let replication = ReplicationInfo(info.as_bytes());
         if let Some(role) = replication.role() {
             parsed.role = String::from_utf8_lossy(role).into_owned();

@@ -26,6 +26,8 @@ pub struct UnprotectedLocks {
     pub of_lost_nodes: u64,
     /// This node's `LOCK.*` locks with a lease of over a minute, while no peer has a copy of them.
     pub uncopied: u64,
+    /// This node's locks, while a master can evict keys.
+    pub evictable: u64,
     /// The upstream's error, while it refuses a command that a recovery needs.
     pub refusal: Option<String>,
     /// This node's locks that are unprotected because of `refusal`, or that it may not read.
@@ -36,7 +38,7 @@ pub struct UnprotectedLocks {
 
 impl UnprotectedLocks {
     /// The counts with their metric labels.
-    pub fn counts_by_reason(&self) -> [(&'static str, u64); 7] {
+    pub fn counts_by_reason(&self) -> [(&'static str, u64); 8] {
         [
             ("memory", self.over_memory),
             ("permission", self.refused),
@@ -45,6 +47,7 @@ impl UnprotectedLocks {
             ("rule", self.left_out_by_rule),
             ("lost_node", self.of_lost_nodes),
             ("no_peer", self.uncopied),
+            ("eviction", self.evictable),
         ]
     }
 
@@ -101,6 +104,14 @@ impl UnprotectedLocks {
                 list_nodes(&self.too_old_nodes)
             );
             reasons.push(HealthReason { code: "mixed_formats", penalty: OLD_FORMAT_PENALTY, message });
+        }
+        if self.evictable > 0 {
+            let message = format!(
+                "{} unprotected, because a master can evict keys when it is full; set its maxmemory-policy to noeviction",
+                count_of_locks(self.evictable)
+            );
+            // The reason `evicts` lowers the score.
+            reasons.push(HealthReason { code: "unprotected_eviction", penalty: 0, message });
         }
         if self.uncopied > 0 {
             let message = format!(
@@ -159,6 +170,7 @@ mod tests {
             too_old_nodes: (1..=7).map(|number| format!("n{number}")).collect(),
             of_lost_nodes: 4000,
             uncopied: 0,
+            evictable: 0,
             refusal: Some("NOPERM info".into()),
             refused: 20,
         });

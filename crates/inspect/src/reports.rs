@@ -110,6 +110,7 @@ impl NodeReports<'_> {
         let peers = membership.roster().peers().len();
         let nodes_lost = membership.roster().dead_peer_count(now);
         let recovery = self.recovery.status();
+        let health = self.upstream_health.health_report();
         let fair = self.fair_table.status();
         let (queue_depth, longest_wait_ms) = self.local_waiters.totals();
         let rule_of = |name: &[u8]| {
@@ -145,8 +146,8 @@ impl NodeReports<'_> {
             events_dropped: events.dropped_count(),
             denied_calls: stats.denied_count.load(Ordering::Relaxed),
             is_audit_blocked: self.node.events.is_audit_blocked(),
-            health_score: u64::from(self.upstream_health.health_report().score),
-            unprotected_locks: self.upstream_health.unprotected_locks(&recovery),
+            health_score: u64::from(health.score),
+            unprotected_locks: self.upstream_health.unprotected_locks(&recovery, health.eviction()),
             fair: FairStatus { bytes: fair.bytes + self.detection_table.size_bytes() as u64, ..fair },
             recovery,
             recovery_bytes_max: settings.failover.memory_bytes,
@@ -176,6 +177,7 @@ impl NodeReports<'_> {
         let mut counts = stats.counters.sum();
         holds.stream().preview(None, |event, _| counts.record_wait_event(event));
         let recovery = self.recovery.status();
+        let health = self.upstream_health.health_report();
         let mut families =
             self.detection_table.list_families(if visible.is_all() { LISTED_FAMILIES_MAX } else { usize::MAX });
         families.retain(|family| visible.has_pattern(&family.pattern.glob));
@@ -208,7 +210,7 @@ impl NodeReports<'_> {
             ("released", integer(holds.released_hold_count())),
             ("fallbacks", integer(stats.set_nx_fallbacks.occurrence_count())),
             ("deadlocks", integer(stats.deadlock_count.load(Ordering::Relaxed))),
-            ("health_score", integer(u64::from(self.upstream_health.health_report().score))),
+            ("health_score", integer(u64::from(health.score))),
             ("queue_depth", integer(self.local_waiters.totals().0)),
             ("bound_locks", integer(keepalives.lock_count() as u64)),
             ("wait_ms", latency_reply(counts.latency_summary(DurationMetric::Wait))),

@@ -90,6 +90,8 @@ pub enum LockError {
              use SHARED, or one lock per permit"
     )]
     LimitOnQuorum,
+    #[error("ERR an import is not supported on a quorum; take the locks with LOCK.ACQUIRE")]
+    ImportOnQuorum,
 
     #[error("QUEUEFULL '{key}' already has {waiting} waiters; raise max_queue or lower the load")]
     QueueFull { key: LockKey, waiting: usize },
@@ -159,7 +161,7 @@ impl Unconfirmed {
         match self {
             Unconfirmed::TooFewReplicas { is_lease_gone, .. } => !is_lease_gone || may_have_expired,
             Unconfirmed::LeaseEnded => may_have_expired,
-            Unconfirmed::LeaseGone | Unconfirmed::Denied(_) => false,
+            Unconfirmed::LeaseGone | Unconfirmed::Denied(_) | Unconfirmed::Permit(NoPermit::Eviction) => false,
             Unconfirmed::Call(_) | Unconfirmed::Master(_) | Unconfirmed::Permit(_) => true,
         }
     }
@@ -186,6 +188,11 @@ impl UnconfirmedChange {
         let not_granted = |consequence| format!("{code} '{key}' is not granted: {why}; {consequence}, check {advice}");
         let in_effect = "it stays in effect, unless a failover undoes it";
         match self {
+            UnconfirmedChange::Repeat | UnconfirmedChange::Transfer | UnconfirmedChange::Extension
+                if matches!(why, Unconfirmed::LeaseEnded) =>
+            {
+                not_granted("ask for a longer lease")
+            }
             UnconfirmedChange::Grant => not_granted("the grant was undone"),
             UnconfirmedChange::Grants => not_granted("the new grants were undone"),
             UnconfirmedChange::Repeat => not_granted("the existing hold is unchanged"),

@@ -17,7 +17,7 @@ pub mod worker;
 
 pub use self::server::{
     ProcessInheritance, ProxyHandle, RunningProxy, StartError, accept, canonical_address, is_address_in_use,
-    start_proxy,
+    start_proxy, start_without_clients,
 };
 
 pub use self::settings::{link_settings, lock_settings};

@@ -307,7 +307,7 @@ impl<'a> EpochRound<'a> {
         if roster.round_state().first_fence == 0 {
             self.recovery.peers.check_own_locks().await;
         }
-        restorer.begin(all_records(&self.recovery.leases, |slot| self.master.keys.has_slot(slot)), Trust::Partial);
+        restorer.begin_for_late_node(all_records(&self.recovery.leases, |slot| self.master.keys.has_slot(slot)));
         let free_bytes = connections.owner.free_memory().await?.unwrap_or(u64::MAX);
         let fits = (restorer.own_digests(DigestList::Records).len() * DIGEST_BYTES) as u64
             <= free_bytes / DIGESTS_MEMORY_DIVISOR;

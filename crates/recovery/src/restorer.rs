@@ -93,6 +93,14 @@ impl<'a> Restorer<'a> {
         };
     }
 
+    /// Like [`Self::begin`], for an open node that only publishes its records to a late one.
+    pub fn begin_for_late_node(&mut self, cutoffs: Cutoffs) {
+        self.begin(cutoffs, Trust::Partial);
+        for ledger in self.ledgers() {
+            restore::collect_extensions(&ledger.lock(), &self.cutoffs, &mut self.own_digests);
+        }
+    }
+
     pub fn own_digests(&self, list: DigestList) -> &[Digest] {
         match list {
             DigestList::Records => &self.own_digests,

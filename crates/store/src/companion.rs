@@ -29,9 +29,6 @@ pub const FREEZES_KEY: &[u8] = b"lockgate:freezes";
 /// The families and scripts that were detected as locks. It is in the database that the upstream URL selects.
 pub const DETECTED_KEY: &[u8] = b"lockgate:detected";
 
-/// Changes with each `lockgate locks import` into its database, and expires with the longest imported lease.
-pub const IMPORTED_KEY: &[u8] = b"lockgate:imported";
-
 /// The hash in which a master lists the nodes that keep leases, and the hash with their notes during a recovery.
 const ROSTER_KEY: &[u8] = b"lockgate:nodes";
 const NOTES_KEY: &[u8] = b"lockgate:notes";

@@ -1,7 +1,9 @@
 //! A lock that was exported from another upstream.
 
-use lockgate_core::domain::{Fence, PriorityLevel};
+use lockgate_core::domain::{CallId, Fence, PriorityLevel};
+use lockgate_core::locks::Grant;
 use lockgate_core::mode::LockMode;
+use lockgate_core::value::NewValue;
 
 #[derive(Debug, Clone, Copy)]
 pub enum ImportedLock<'a> {
@@ -22,10 +24,22 @@ pub enum ImportedLock<'a> {
     },
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+impl ImportedLock<'_> {
+    /// The value that the script writes when it has the fence. `node` is the importing one.
+    pub(crate) fn to_grant(self, node: &str, fence: Fence) -> Grant {
+        match self {
+            ImportedLock::SetNx { value, .. } => Grant { fence, value: value.into() },
+            ImportedLock::Fenced { owner, level, mode, acquired_at_ms, meta, .. } => {
+                NewValue { mode, meta, ..NewValue::new(owner, level, acquired_at_ms, node, CallId(0)) }.to_grant(fence)
+            }
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ImportOutcome {
-    /// The lock was written with this fence (0 for a `SET NX` lock).
-    Written(Fence),
+    /// The fence of a `SET NX` lock is 0.
+    Written(Grant),
     /// The key already exists, and has no room for the hold. It was left unchanged.
     KeyExists,
 }

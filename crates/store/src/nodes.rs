@@ -10,6 +10,8 @@ use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::call::caller::LinkCaller;
 
 const SCAN_COUNT: &[u8] = b"500";
+/// The field of a queue that is no registration; see `lua/lib/queue.lua`.
+const LATEST_ARRIVAL_FIELD: &[u8] = b"\x1f";
 
 /// Returns the ID of the lock call in a wait queue entry, or `None` if the entry's format is unknown.
 pub fn parse_waiter_call_id(registration: &[u8]) -> Option<CallId> {
@@ -63,6 +65,7 @@ impl CoordinationStore<'_> {
         let reply = decode_reply(&raw)?;
         let pairs =
             reply.map_entries().filter_map(|(node, registration)| Some((node.as_bytes()?, registration.as_bytes()?)));
+        let pairs = pairs.filter(|(field, _)| *field != LATEST_ARRIVAL_FIELD);
         Ok(pairs.map(|(node, registration)| (node.to_vec(), registration.to_vec())).collect())
     }
 

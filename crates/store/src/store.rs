@@ -16,6 +16,7 @@ use crate::import::{ImportOutcome, ImportedLock};
 use crate::lease_registry::LeaseRegistry;
 use crate::lock_store::LockStore;
 use crate::nodes::CoordinationStore;
+use crate::permits::NoPermit;
 use crate::plain::{self, NativeSetNxError};
 use crate::quorum::round::{Quorum, QuorumCaller};
 use crate::quorum::{GuardReview, QuorumCommands, TurnNotice};
@@ -23,12 +24,12 @@ use crate::recovery::{KeyReader, RecoveryStore};
 use crate::reply::Reply;
 use crate::scan::{LockScanPage, ScanRequest};
 use crate::script::{self, ScriptArgs};
-use crate::scripted::decode::{ScriptReplyDecoder, ended_value, parse_import_outcome};
+use crate::scripted::decode::{ScriptReplyDecoder, ended_value, parse_imported_fence};
 use crate::scripted::encode::ScriptEncoder;
 use crate::scripted::runner::{Access, ScriptRunner, abandoned_error};
 use crate::scripted::store::ScriptedStore;
 use crate::transition::*;
-use lockgate_core::domain::{Fence, LockKey, WallClock};
+use lockgate_core::domain::{Fence, LockKey, SetNxExpiry, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::{CandidateWaiter, HandOverTask, KeyMask, LocalGrantee};
 use lockgate_core::recovery::{Origin, Release};
@@ -597,6 +598,10 @@ impl Store {
     ) -> BoxedResult<'a, ImportOutcome> {
         Box::pin(async move {
             let encode = |_| {
+                // A guard can begin while the call waits for a recovery, and this script knows no guards.
+                if let Some(stop) = self.leases().grant_stop(key) {
+                    return Err(CallError::Unavailable(NoPermit::from(stop).to_string()).into());
+                }
                 let mut args = self.encoder.encode_lock_import(key, lock);
                 if let ImportedLock::Fenced { owner, mode, .. } = *lock
                     && !mode.is_exclusive()
@@ -605,7 +610,17 @@ impl Store {
                 }
                 Ok((&*script::IMPORT, args))
             };
-            parse_import_outcome(&self.script_runner.run_admitted(caller, (key, Access::Grant), encode).await?.0?)
+            let (reply, receipt) = self.script_runner.run_admitted(caller, (key, Access::NativeGrant), encode).await?;
+            let Some(fence) = parse_imported_fence(&reply?)? else { return Ok(ImportOutcome::KeyExists) };
+            let grant = lock.to_grant(self.node(), fence);
+            let recorder = self.script_runner.recorder(&receipt);
+            match *lock {
+                ImportedLock::SetNx { value, lease_ms } => {
+                    recorder.set_nx(key, value, lease_ms.map_or(SetNxExpiry::Never, SetNxExpiry::AfterMs))?
+                }
+                ImportedLock::Fenced { lease_ms, .. } => recorder.lease(key, &grant.value, lease_ms)?,
+            }
+            Ok(ImportOutcome::Written(grant))
         })
     }
 }

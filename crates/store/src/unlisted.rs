@@ -6,7 +6,7 @@ use lockgate_core::domain::Db;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
 
-use crate::companion::{FENCE_COUNTER_KEY, IMPORTED_KEY, KeyLayout, roster_keys};
+use crate::companion::{FENCE_COUNTER_KEY, KeyLayout, roster_keys};
 use crate::error::{Result, unexpected_reply};
 use crate::plain::call;
 use crate::reply::Reply;
@@ -52,18 +52,4 @@ async fn has_counter_of_any_slot(caller: &LinkCaller) -> Result<bool> {
         cursor.clone_from(next);
     }
     Ok(false)
-}
-
-/// Tells the nodes that the caller's database has got locks that they have not granted, and which last for up to `lease_ms`.
-pub async fn announce_import(caller: &LinkCaller, import_id: u64, lease_ms: u64) -> Result<()> {
-    let left_ms = call(caller, &[b"PTTL", IMPORTED_KEY]).await?.as_integer()?;
-    let lifetime_ms = lease_ms.max(left_ms.try_into().unwrap_or(1)).to_string();
-    call(caller, &[b"SET", IMPORTED_KEY, import_id.to_string().as_bytes(), b"PX", lifetime_ms.as_bytes()])
-        .await
-        .map(drop)
-}
-
-/// The ID of the latest import into the caller's database, unless its locks have expired.
-pub async fn read_import_id(caller: &LinkCaller) -> Result<Option<u64>> {
-    Ok(if let Reply::Text(id) = call(caller, &[b"GET", IMPORTED_KEY]).await? { parse_decimal(&id) } else { None })
 }

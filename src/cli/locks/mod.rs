@@ -9,6 +9,7 @@ mod history;
 mod import;
 mod listing;
 mod node;
+mod own_node;
 mod profile;
 mod record;
 mod steps;
@@ -19,6 +20,7 @@ use super::direct::REPLY_TIMEOUT;
 use super::output::{CliResult, fail, load_config};
 use super::upstream::{MasterConnections, resolve_master};
 use direct::{DirectHolds, DirectLocks};
+use futures_util::FutureExt;
 use listing::{LockPrinter, OutputFormat};
 use lockgate_config::url::Upstream;
 use lockgate_config::{Config, ConfigSources};
@@ -77,9 +79,7 @@ fn run_on_upstream(config: &Config, command: &LocksCommand) -> CliResult {
         _ if matches!(config.upstream, Upstream::Quorum(_)) => Err(fail(
             "not supported on a quorum; use 'locks force --connect URL', or send LOCK.ACQUIRE to a running Lockgate",
         )),
-        LocksCommand::Import { file } => {
-            import::import_locks(file.as_deref(), &masters, masters.cluster_slots.is_some(), &config.limits)
-        }
+        LocksCommand::Import { file } => own_node::import_directly(import::open_input(file.as_deref())?, config, db),
         LocksCommand::Force { keys, filter, yes } if keys.is_empty() => {
             bulk_force::force_matching(&mut DirectHolds::new(locks)?, filter, *yes)
         }
@@ -105,9 +105,10 @@ fn run_through_node(sources: &ConfigSources, connect: &ConnectArgs, command: &Lo
             LockPrinter::new(OutputFormat::Export, true).print_all(|visit| node.for_each_string(filter, visit))
         }
         LocksCommand::Import { file } => {
-            let is_cluster = node.is_cluster_for_import()?;
+            node.ensure_can_import()?;
             let limits = node.read_limits()?;
-            import::import_locks(file.as_deref(), &node.as_single_master()?, is_cluster, &limits)
+            let import = import::import_locks(import::open_input(file.as_deref())?, &mut node, &limits);
+            import.now_or_never().expect("the calls of a connection block")
         }
         LocksCommand::Acquire { .. } => unreachable!("it may need several nodes, and has been run above"),
         LocksCommand::Extend { lock, ttl } => steps::extend(&mut node, lock, *ttl),

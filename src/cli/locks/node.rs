@@ -5,15 +5,15 @@ use std::collections::HashSet;
 use redis::Value;
 
 use super::bulk_force::HoldSource;
+use super::import::Importer;
 use super::listing::{ListedLock, LockVisitor, report_io_error, table_cell};
 use super::record::{LockKind, LockRecord};
 use crate::cli::args::LockFilter;
 use crate::cli::client::{BlockingClient, ServerTarget, ValueExt, error_text};
-use crate::cli::direct::{DirectConnection, REPLY_TIMEOUT};
+use crate::cli::direct::REPLY_TIMEOUT;
 use crate::cli::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64};
 use crate::cli::lock_list::{FIRST_CURSOR, read_lock_page};
 use crate::cli::output::{CliResult, fail, print};
-use crate::cli::upstream::MasterConnections;
 use lockgate_config::units::{ByteSize, parse_size};
 use lockgate_config::{Config, LimitsConfig};
 use lockgate_core::domain::{Fence, PriorityLevel};
@@ -152,14 +152,14 @@ impl<'a> NodeLocks<'a> {
     }
 
     /// Whether the node's upstream is a cluster. Fails for a quorum, where the import's script would reach only one master.
-    pub(super) fn is_cluster_for_import(&mut self) -> CliResult<bool> {
+    pub(super) fn ensure_can_import(&mut self) -> CliResult {
         let reply = self.call(&[b"LOCK.CONFIG", b"GET", b"upstream"])?;
         let url = map_text(&reply, "upstream");
         let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
         if scheme.contains("quorum") {
             return Err(fail("not supported on a quorum; take the locks with LOCK.ACQUIRE"));
         }
-        Ok(scheme.contains("cluster"))
+        Ok(())
     }
 
     /// The limits, with the node's own for a lock's owner and `META`.
@@ -170,11 +170,12 @@ impl<'a> NodeLocks<'a> {
         let limits = Config::default().limits;
         Ok(LimitsConfig { owner: size("limits.owner", limits.owner), meta: size("limits.meta", limits.meta), ..limits })
     }
+}
 
-    /// The node as the only master, because it routes each script to the right one.
-    pub(super) fn as_single_master(&self) -> CliResult<MasterConnections> {
-        let connection = DirectConnection::new(NodeLocks::connect(self.server)?.client, self.server.endpoint.db());
-        Ok(MasterConnections { connections: vec![connection], quorum_size: 1, cluster_slots: None })
+impl Importer for NodeLocks<'_> {
+    async fn import(&mut self, command: &[&[u8]]) -> CliResult<Result<bool, String>> {
+        let reply = self.client.call(command).map_err(|error| fail(self.server.diagnose_error(&error)))?;
+        Ok(error_text(&reply).map_or(Ok(reply != Value::Nil), Err))
     }
 }
 

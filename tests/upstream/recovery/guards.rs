@@ -12,19 +12,19 @@ use std::time::{Duration, Instant};
 
 /// A guard of this length does not end during a test.
 const LONG_GUARD: &str = "failover.strict = true\nmax_ttl = '10m'\n";
-const GRACE: &str = "failover.grace = '1s'\n";
+pub(super) const GRACE: &str = "failover.grace = '1s'\n";
 const KEY_OF_EACH_SHARD: [&str; 3] = ["probe:{b}", "probe:{c}", "probe:{a}"];
 /// It is in slot 0, so the roster of a master that gets this slot moves there.
 const KEY_IN_FIRST_SLOT: &str = "job:{la2}";
 
 /// Returns whether it has succeeded, and its output.
-fn run_lockgate(arguments: &[&str]) -> (bool, String) {
+pub(super) fn run_lockgate(arguments: &[&str]) -> (bool, String) {
     let output = Command::new(tools::binary()).args(arguments).output().unwrap();
     (output.status.success(), String::from_utf8(output.stdout).unwrap())
 }
 
 /// Starts two nodes. Under `failover.strict`, it ends the guard of the new servers.
-fn start(topology: UpstreamKind, config: &str) -> Deployment {
+pub(super) fn start(topology: UpstreamKind, config: &str) -> Deployment {
     let deployment = Deployment::start(Upstream::for_failovers(topology), 2, config);
     for mut client in deployment.clients().into_iter().filter(|_| config.contains("strict = true")) {
         for key in KEY_OF_EACH_SHARD {
@@ -38,7 +38,7 @@ fn start(topology: UpstreamKind, config: &str) -> Deployment {
 }
 
 /// Waits until the lock is granted. A node stops waiting for a peer after a second, so a stall of the machine can leave the peer out.
-fn acquire_for(deployment: &Deployment, node: usize, name: &str, lease_ms: u64) -> i64 {
+pub(super) fn acquire_for(deployment: &Deployment, node: usize, name: &str, lease_ms: u64) -> i64 {
     let acquire = ["LOCK.ACQUIRE", &key(name), "ann", "TTL", &lease_ms.to_string()];
     let fence = eventually("the lock is granted", || deployment.client(node).try_call(&acquire).ok()).int();
     eventually("the peer has the lease, or has registered", || {
@@ -54,7 +54,7 @@ fn acquire_for(deployment: &Deployment, node: usize, name: &str, lease_ms: u64) 
 }
 
 /// Repeats a rival's call until it is granted or a guard refuses it.
-fn ask_until_decided(client: &mut Client, key: &str) -> Result<i64, String> {
+pub(super) fn ask_until_decided(client: &mut Client, key: &str) -> Result<i64, String> {
     let ask = || match client.try_call(&["LOCK.ACQUIRE", key, "rival", "TTL", "1000"]) {
         Ok(Reply::Int(fence)) => Some(Ok(fence)),
         Err(error) if error.contains("restart guard") => Some(Err(error)),
@@ -63,12 +63,11 @@ fn ask_until_decided(client: &mut Client, key: &str) -> Result<i64, String> {
     poll_until(FAILOVER_TIMEOUT, ask).expect("the call is granted or guarded")
 }
 
-/// No node knows such a lock until its owner extends it.
-fn import_lock(deployment: &Deployment, name: &str) {
+/// Returns whether `locks import` has succeeded with a lock of Ann's. `target` says where it goes.
+pub(super) fn try_import(key: &str, target: &[&str]) -> bool {
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, format!(r#"{{"key": "{}", "owner": "ann", "ttl_ms": 600000}}"#, key(name))).unwrap();
-    let url = deployment.upstream.url();
-    assert!(run_lockgate(&["locks", "import", file.path().to_str().unwrap(), "--upstream", &url]).0);
+    std::fs::write(&file, format!(r#"{{"key": "{key}", "owner": "ann", "ttl_ms": 600000}}"#)).unwrap();
+    run_lockgate(&[&["locks", "import", file.path().to_str().unwrap()], target].concat()).0
 }
 
 fn assert_guard_after_double_failure(topology: UpstreamKind, failure: Failure) {
@@ -80,8 +79,7 @@ fn assert_guard_after_double_failure(topology: UpstreamKind, failure: Failure) {
     deployment.client(0).release("released", "ann");
     assert_eq!(deployment.client(0).run(&format!("SET {} token NX", key("endless"))).text(), "OK");
     deployment.client(0).run(&format!("LOCK.TRANSFER {} token ann", key("endless"))).int();
-    import_lock(&deployment, "imported");
-    assert_eq!(deployment.client(0).run(&format!("LOCK.EXTEND {} ann 600000", key("imported"))), Reply::Int(1));
+    assert!(try_import(&key("imported"), &["--upstream", &deployment.upstream.url()]));
     let fence = acquire_for(&deployment, 0, "lost", 60_000);
     deployment.nodes[0].kill();
     deployment.upstream.fail(failure);
@@ -95,6 +93,13 @@ fn assert_guard_after_double_failure(topology: UpstreamKind, failure: Failure) {
     let url = format!("redis://{}", deployment.nodes[1].addr());
     let (is_ok, status) = run_lockgate(&["status", "--connect", &url]);
     assert!(!is_ok && status.contains("lockgate locks end-guard"), "{status}");
+    assert!(
+        survivor
+            .try_call(&["LOCK.IMPORT", &key("lost"), "rival", "TTL", "1000"])
+            .unwrap_err()
+            .contains("restart guard")
+    );
+    assert!(!try_import(&key("lost"), &["--upstream", &deployment.upstream.url()]));
     let exec = ["exec", "--connect", &url, "-n", &key("never used"), "true"];
     let complaint = String::from_utf8(Command::new(tools::binary()).args(exec).output().unwrap().stderr).unwrap();
     assert!(complaint.contains("restart guard") && !complaint.contains("its upstream"), "{complaint}");
@@ -322,6 +327,63 @@ fn a_double_failure_under_sentinel_begins_a_guard() {
 #[test]
 fn a_double_failure_in_a_cluster_begins_a_guard() {
     assert_guard_after_double_failure(UpstreamKind::Cluster, Failure::Crash);
+}
+
+fn assert_no_guard_for_a_node_whose_writes_were_replicated(topology: UpstreamKind) {
+    let mut deployment = start(topology, GRACE);
+    acquire_for(&deployment, 0, "held", 60_000);
+    deployment.nodes[0].kill();
+    let mut replica = deployment.upstream.replica().side_wire();
+    let mut master = deployment.upstream.master().side_wire();
+    eventually("the node is missed", || {
+        let rosters = master.run("KEYS lockgate:nodes*");
+        let has_marker =
+            |roster: &Reply| format!("{:?}", master.run(&format!("HKEYS {}", roster.text()))).contains("missed:n0:");
+        rosters.items().iter().any(has_marker).then_some(())
+    });
+    let offset = |wire: &mut Wire| {
+        wire.run("INFO replication")
+            .text()
+            .lines()
+            .find_map(|line| line.strip_prefix("master_repl_offset:")?.parse::<u64>().ok())
+    };
+    let written = offset(&mut master);
+    eventually("the replica has that", || (offset(&mut replica) >= written).then_some(()));
+    // In a cluster, the other masters' guards for that node have come by then.
+    await_grants_of_survivor(&deployment);
+    deployment.upstream.fail(Failure::Crash);
+    let mut survivor = deployment.client(1);
+    ask_until_decided(&mut survivor, &key("free")).unwrap();
+    assert_eq!(survivor.try_acquire("held", "rival"), Reply::Nil);
+}
+
+fn await_grants_of_survivor(deployment: &Deployment) {
+    let mut survivor = deployment.client(1);
+    eventually("the peer is dead", || (survivor.run("LOCK.NODES").items().len() == 1).then_some(()));
+    ask_until_decided(&mut survivor, &key("before")).unwrap();
+}
+
+#[test]
+fn a_sentinel_failover_after_the_crash_of_a_node_begins_no_guard() {
+    assert_no_guard_for_a_node_whose_writes_were_replicated(UpstreamKind::Sentinel);
+}
+
+#[test]
+fn a_cluster_failover_after_the_crash_of_a_node_begins_no_guard() {
+    assert_no_guard_for_a_node_whose_writes_were_replicated(UpstreamKind::Cluster);
+}
+
+#[test]
+fn an_empty_restart_after_the_crash_of_a_node_begins_a_guard() {
+    let mut deployment = start(UpstreamKind::OneServer, GRACE);
+    acquire_for(&deployment, 0, "held", 60_000);
+    deployment.nodes[0].kill();
+    await_grants_of_survivor(&deployment);
+    assert!(
+        format!("{:?}", deployment.upstream.master().side_wire().run("HKEYS lockgate:nodes")).contains("missed:n0:")
+    );
+    deployment.upstream.fail(Failure::EmptyRestart);
+    ask_until_decided(&mut deployment.client(1), &key("free")).unwrap_err();
 }
 
 fn assert_no_guard_after_single_failures(topology: UpstreamKind, failure: Failure) {

@@ -9,6 +9,8 @@ use crate::value::is_same_hold;
 
 /// A lease that the upstream has confirmed this recently is not read yet.
 const RECENTLY_CONFIRMED_MS: u64 = 500;
+/// A ledger counts a lease from a reply or a copy, and so has it longer than the upstream by their delay.
+const LEASE_TOLERANCE_MS: u64 = 250;
 /// One sweep visits this fraction of the entries.
 const SWEEP_DIVISOR: usize = 8;
 const SWEEP_ENTRIES_MIN: usize = 1024;
@@ -43,6 +45,12 @@ impl Ledger {
     pub fn agrees_with(&self, key: &LockKey, value: Option<&[u8]>) -> bool {
         let lock = self.find(key).map(|at| &self.entries[at]).filter(|entry| entry.role == Role::Lock);
         lock.is_none_or(|lock| lock.is_lease() && value.is_some_and(|value| is_same_hold(value, lock.value())))
+    }
+
+    /// Like [`Self::agrees_with`], and this node's lease is no longer than the `left_ms` that were read by `now`.
+    pub fn agrees_with_lease(&self, key: &LockKey, value: &[u8], left_ms: u64, now: MonotonicTime) -> bool {
+        let is_longer = |at: usize| self.entries[at].until > now.plus_ms(left_ms + LEASE_TOLERANCE_MS);
+        self.agrees_with(key, Some(value)) && !self.find(key).is_some_and(is_longer)
     }
 
     /// Schedules a check of a key that may have changed. Returns whether it is a lock of this node.

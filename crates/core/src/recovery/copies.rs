@@ -65,9 +65,9 @@ impl Ledger {
             // Each peer checks its copies itself.
             Origin::Check => return before,
             Origin::Take | Origin::Extension if state.is_long_lease() => Copying::Original,
-            _ if before == Copying::No => return before,
+            _ if !self.entries[at].is_copied() => return before,
             _ if state.is_long_lease() => Copying::Original,
-            _ => Copying::No,
+            _ => Copying::Former,
         };
         self.queued_copies.push(at as u32);
         after
@@ -75,8 +75,9 @@ impl Ledger {
 
     /// Makes sure that the lease of `key` is queued for the peers, or has been. A check can have overtaken its record.
     pub fn require_copy(&mut self, key: &LockKey) {
-        if let Some(at) = self.find(key).filter(|at| self.entries[*at].copying == Copying::No) {
-            self.update(at, |entry| entry.copying = if entry.fence() > 0 { Copying::Original } else { Copying::No });
+        if let Some(at) = self.find(key).filter(|at| !self.entries[*at].is_copied()) {
+            let is_held = |entry: &Entry| entry.is_lease() && entry.fence() > 0;
+            self.update(at, |entry| entry.copying = if is_held(entry) { Copying::Original } else { Copying::Former });
             self.queued_copies.push(at as u32);
         }
     }
@@ -104,11 +105,10 @@ impl Ledger {
         copies.extend(entries.filter_map(|entry| LeaseCopy::of(entry, now)));
     }
 
-    /// Adds this node's own long leases, and `with_copies` also those of other nodes.
-    pub fn collect_long_leases(&self, with_copies: bool, now: MonotonicTime, copies: &mut Vec<LeaseCopy>) {
-        let is_wanted = |entry: &&Entry| entry.copying != Copying::No && (with_copies || !entry.is_copy());
-        let entries = self.entries.iter().map(|(_, entry)| entry).filter(is_wanted);
-        copies.extend(entries.filter_map(|entry| LeaseCopy::of(entry, now)).filter(|copy| !copy.value.is_empty()));
+    /// Adds the latest record of each key that has or had a long lease, whichever node has granted it.
+    pub fn collect_copies(&self, now: MonotonicTime, copies: &mut Vec<LeaseCopy>) {
+        let entries = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.copying != Copying::No);
+        copies.extend(entries.filter_map(|entry| LeaseCopy::of(entry, now)));
     }
 
     /// The most time that one of this node's own `LOCK.*` leases has left, among the short ones and among the long ones.

@@ -14,7 +14,7 @@ const ENTRY_OVERHEAD_BYTES: usize = size_of::<Entry>() + 32;
 const LONG_NAME: u8 = u8::MAX;
 
 // With this size, a held lock with a typical key and owner costs about 200 bytes.
-const _: () = assert!(size_of::<Entry>() <= 80);
+const _: () = assert!(size_of::<Entry>() <= 88);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
@@ -35,6 +35,8 @@ pub(super) enum Copying {
     Inherited,
     /// A peer has sent it. That peer indexes it, and reports its conflicts.
     Copy,
+    /// It was one of these, and the lease has ended or become short. A peer that has missed that still has the long one.
+    Former,
 }
 
 /// Whether the upstream will report a change of the key.
@@ -68,6 +70,8 @@ pub struct Entry {
     pub until: MonotonicTime,
     /// The key was last known to be absent at this number, so every state with a lower number has ended.
     pub absent_at: u64,
+    /// The number of the latest call through this node that has set a new lease of an existing hold, or 0. A read does not change it.
+    pub extended_at: u64,
     /// The highest fence that was released, or 0.
     pub released_fence: u64,
     pub has_released_token: bool,
@@ -107,6 +111,7 @@ impl Entry {
             omitted: None,
             until: MonotonicTime(0),
             absent_at: 0,
+            extended_at: 0,
             released_fence: 0,
             has_released_token: false,
             has_missed_grant: false,
@@ -177,6 +182,11 @@ impl Entry {
         self.role == Role::Lock && self.omitted.is_none()
     }
 
+    /// Whether the peers have this state too, or will get it.
+    pub(super) fn is_copied(&self) -> bool {
+        !matches!(self.copying, Copying::No | Copying::Former)
+    }
+
     pub fn is_copy(&self) -> bool {
         self.copying == Copying::Copy
     }
@@ -222,7 +232,7 @@ impl Entry {
         self.keep_for(self.until, now);
         self.absent_at = self.absent_at.max(self.number);
         (self.role, self.omitted, self.until) = (Role::Absent, None, MonotonicTime(0));
-        self.copying = Copying::No;
+        self.copying = if self.copying == Copying::No { Copying::No } else { Copying::Former };
     }
 }
 

@@ -142,6 +142,9 @@ impl Ledger {
             (entry.number, entry.position, entry.role) = (record.number, record.position, role);
             (entry.until, entry.omitted, entry.is_superseded) = (until, content.err(), false);
             entry.copying = copying;
+            if matches!(record.origin, Origin::Extension | Origin::Renewal) {
+                entry.extended_at = record.number;
+            }
             entry.keep_for(until, now);
             entry.set_recorded_at(now);
         });
@@ -181,9 +184,13 @@ impl Ledger {
             KeyState::Present { left_ms, .. } => {
                 self.entries[at].keep_for(left_ms.map_or(NO_EXPIRY, |left_ms| now.plus_ms(left_ms)), now);
                 match record.origin {
-                    Origin::Take | Origin::Extension | Origin::Copy => self.claim(at, record.number, now),
+                    Origin::Take | Origin::Extension => self.claim(at, record.number, now),
                     Origin::WriteToLock(number) => self.claim(at, number, now),
-                    Origin::Renewal | Origin::Write | Origin::Check => {}
+                    // A copy is a `LOCK.*` hold, so a later state of it would have been recorded as a lock.
+                    Origin::Renewal | Origin::Write | Origin::Check | Origin::Copy => {}
+                }
+                if matches!(record.origin, Origin::Extension | Origin::Renewal) {
+                    self.entries[at].extended_at = self.entries[at].extended_at.max(record.number);
                 }
             }
         }
@@ -578,6 +585,8 @@ fn role_after(
                 |entry: &&Entry| entry.until > now || entry.omitted.is_some() || entry.fence() == hold.fence.0;
             entry.filter(may_be_held).filter(|entry| entry.role == Role::Lock).map(|_| Role::Lock)
         }
+        // The `LOCK.*` hold has ended unseen. Whoever has written the key since knows whether it is a lock.
+        (Origin::Check, None) if entry.is_some_and(|entry| entry.role == Role::Lock && entry.fence() > 0) => None,
         _ if hold.is_some() || entry.is_some_and(is_continued) => Some(Role::Lock),
         (Origin::WriteToLock(number), None) if entry.is_none_or(|entry| entry.absent_at <= number) => Some(Role::Lock),
         // A check can have been sent for an earlier lock on the key.

@@ -6,6 +6,7 @@ mod check_queue;
 mod checks;
 mod copies;
 mod entry;
+mod eviction;
 mod handover;
 mod index_format;
 mod indexing;
@@ -26,12 +27,13 @@ mod unprotected;
 pub use checks::DueCheck;
 pub use copies::LeaseCopy;
 pub use entry::{Entry, Role};
+pub use eviction::{EVICTION_ADVICE, Eviction};
 pub use handover::HandoverRecord;
 pub use index_format::CHUNK_BYTES;
 pub use index_format::{Chunk, ChunkWriter, EncodedChunk, IndexedKey};
 pub use indexing::{INDEXING_AGE_MS, IndexDetail};
 pub use ledger::{KnownLock, Ledger, LedgerUsage};
-pub use permit::{LeaseStep, OpenPermit, Permit, PermitSource, SHORT_LEASE_MAX_MS};
+pub use permit::{GrantStop, LeaseStep, OpenPermit, Permit, PermitSource, SHORT_LEASE_MAX_MS};
 pub use record::{
     CounterId, KeyPolicy, KeyState, LIBRARY_VALUE_BYTES_MAX, LeaseTotals, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record,
     RecordRules, Release, Restores, SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold, remembered_until,

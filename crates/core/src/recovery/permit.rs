@@ -53,12 +53,24 @@ impl LeaseStep {
     }
 }
 
+/// Why no new `LOCK.*` hold is granted in a slot, although its holders go on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GrantStop {
+    RestartGuard {
+        left_ms: u64,
+    },
+    /// See [`Eviction::stops_grants`](super::Eviction::stops_grants).
+    Eviction,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Permit {
     /// Leases may be acknowledged.
     Full,
-    /// Extensions may be acknowledged, and nothing is granted until then.
-    Guarded(MonotonicTime),
+    /// Extensions may be acknowledged, and grants are refused.
+    Stopped(GrantStop),
+    /// Extensions may be acknowledged, and grants wait until a new peer has read the register.
+    Extensions,
     /// This node is no grantor there at the moment.
     None,
 }
@@ -75,8 +87,8 @@ pub struct OpenPermit {
 pub trait PermitSource: Debug + Send {
     /// Records that leases with these [`LeaseStep::bit`]s are about to be acknowledged.
     fn record_leases(&mut self, steps: u64, now: MonotonicTime);
-    /// Makes leases wait until a peer that has just appeared has read the registers too.
-    fn on_new_peer(&mut self);
+    /// Makes grants wait until `peer`, which has just appeared, has read the registers too. `None` stands for any number of them.
+    fn on_new_peer(&mut self, peer: Option<&str>);
     /// Ends all guards, and returns how many of them stopped grants. The next updates remove them from the registers.
     fn end_guards(&mut self) -> usize;
     /// The longest guard that this node's recent leases would need.
@@ -86,10 +98,9 @@ pub trait PermitSource: Debug + Send {
     fn open_permit(&self, now: MonotonicTime) -> OpenPermit;
     /// The slots in which a guard may be about to begin.
     fn undecided_slots(&self) -> &SlotSet;
-    /// Until when a guard stops new holds in `slot`.
-    fn guard_end_in(&self, slot: u16, now: MonotonicTime) -> Option<MonotonicTime>;
-    /// Whether a guard stops new holds in any slot.
-    fn has_guard(&self, now: MonotonicTime) -> bool;
+    fn grant_stop_in(&self, slot: u16, now: MonotonicTime) -> Option<GrantStop>;
+    /// Whether any slot has a [`GrantStop`].
+    fn has_grant_stop(&self, now: MonotonicTime) -> bool;
 }
 
 #[cfg(test)]

@@ -199,6 +199,7 @@ impl LockService {
             LockCommand::Extend(args) => locks.calls.updater.extend(ctx, args).await,
             // Boxed, to keep the future small for the frequent command above.
             LockCommand::Transfer(args) => Box::pin(locks.calls.updater.transfer(ctx, args)).await,
+            LockCommand::Import(args) => Box::pin(locks.calls.updater.import(ctx, *args)).await,
             LockCommand::Info { key } => Box::pin(inspection.listing.info(ctx, at(key))).await,
             LockCommand::Holders { key, owner } => {
                 Box::pin(self.inspection.holder_list().run(&ctx.client_link, at(key), owner)).await

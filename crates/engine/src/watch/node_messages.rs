@@ -86,9 +86,10 @@ impl NodeMessenger {
         }
     }
 
-    /// Whether this node has peers, or an undiscovered peer may have missed this node's announcement.
+    /// Whether this node has peers, an undiscovered peer may have missed this node's announcement, or a node has another secret.
     pub fn needs_heartbeats(&self) -> bool {
         !self.node.membership.is_alone()
+            || self.node.membership.roster().rejects_messages(self.node.clock.now())
             || (self.is_subscribed
                 && self.next_announcement_at <= self.last_heartbeat_at
                 && self.node.membership.roster().must_announce_self())

@@ -1,6 +1,7 @@
 //! `LOCK.HEALTH`, upstream health reports and webhook alerts.
 
 mod permissions;
+mod readiness;
 mod webhook;
 
 pub use webhook::{run_event_webhook, run_health_alerts};
@@ -9,10 +10,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, select_ok};
-use lockgate_core::domain::{Db, LockKey};
-use lockgate_core::recovery::Unprotected;
-use lockgate_core::text::escape;
+use futures_util::future::join_all;
+use lockgate_core::domain::Db;
+use lockgate_core::recovery::{Eviction, Unprotected};
 use lockgate_health::{
     Health, HealthProber, HealthReason, HealthReport, MultiMasterMode, ProbedMasters, QuorumVoteProblem,
     UnprotectedLocks, combine_master_reports,
@@ -21,8 +21,8 @@ use lockgate_libraries::detection::DetectionTable;
 use lockgate_node::Node;
 use lockgate_node::reply::{LockReply, array, bulk, integer};
 use lockgate_recovery::{RecoveryState, RecoveryStatus};
+use lockgate_store::ErrorKind;
 use lockgate_store::quorum::VoteEligibility;
-use lockgate_store::{ErrorKind, SelfTest, Store, StoreError, companion};
 use lockgate_telemetry::events::SystemEvent;
 use lockgate_tls::effective_validity_per_file;
 use lockgate_upstream::call::caller::LinkCaller;
@@ -33,6 +33,7 @@ use lockgate_upstream::servers::{BreakerChange, ServerStatus, Servers};
 use lockgate_upstream::topology::Topology;
 
 use permissions::PermissionCheck;
+use readiness::GrantTest;
 
 const START_SETTLE_TIME: Duration = Duration::from_millis(500);
 
@@ -42,6 +43,7 @@ pub struct UpstreamHealth {
     monitor: Health,
     probed_masters: ProbedMasters,
     permissions: PermissionCheck,
+    grant_test: GrantTest,
     master_confirmation: Arc<MasterConfirmation>,
     recovery: Arc<RecoveryState>,
     detection_table: Arc<DetectionTable>,
@@ -59,6 +61,7 @@ impl UpstreamHealth {
             node,
             probed_masters: ProbedMasters::default(),
             permissions: PermissionCheck::default(),
+            grant_test: GrantTest::default(),
             master_confirmation,
             recovery,
             detection_table,
@@ -73,10 +76,15 @@ impl UpstreamHealth {
     pub fn health_report(&self) -> HealthReport {
         let now_s = (self.node.clock.now_unix_ms() / 1000).cast_signed();
         let node_count = self.node.membership.roster().peers().len() + 1;
-        self.upstream_report()
+        let upstream = self.upstream_report();
+        let eviction = upstream.eviction();
+        let rejects_messages = self.node.membership.roster().rejects_messages(self.node.clock.now());
+        upstream
+            .with_eviction_stop(self.node.settings.stops_grants_for(eviction))
+            .with_rejected_messages(rejects_messages)
             .with_confirmation(&self.master_confirmation.report())
             .with_certificate_reasons(&effective_validity_per_file(&self.monitor.certificate_validity(), now_s), now_s)
-            .with_unprotected_locks(&self.unprotected_locks(&self.recovery.status()))
+            .with_unprotected_locks(&self.unprotected_locks(&self.recovery.status(), eviction))
             .with_missing_capabilities(&self.node.store.capabilities().missing())
             .with_permission_problem(self.permissions.problem())
             .with_node_count(node_count)
@@ -102,52 +110,21 @@ impl UpstreamHealth {
         }
     }
 
-    /// Why this node grants no lock yet, if it has just started.
-    pub async fn start_failure(&self) -> Option<String> {
-        self.settle_start().await;
-        let is_checking = self.recovery.start_waits().is_some_and(|waits| !waits.is_known());
-        self.start_wait()
-            .or_else(|| is_checking.then(|| "this node has just started, and is checking its masters".to_owned()))
-    }
-
-    /// Why this node's own state or permissions let it grant no lock, if so. One master that would grant a lock of Lockgate's own is enough.
-    pub async fn grant_failure(&self, router: &Rc<Router>) -> Option<String> {
-        if self.node.events.is_audit_blocked() {
-            return Some("the audit log cannot be written, and audit.on_failure refuses locks".to_owned());
-        }
-        if let Some(reason) = self.recovery.guard.hidden_failovers() {
-            return Some(reason);
-        }
-        let caller = router.service_caller(router.url_db());
-        let test = SelfTest::new(&self.node.store);
-        if !Store::has_single_master(&caller) {
-            return None;
-        }
-        let slots: Vec<_> = router.lock_masters().iter().map(|master| master.keys.first_slot()).collect();
-        let key = |slot| LockKey::new(router.url_db(), &companion::test_lock_name("ready", slot));
-        let keys: Vec<LockKey> = slots.into_iter().map(key).collect();
-        if keys.is_empty() {
-            return Some("no master is known".to_owned());
-        }
-        let outcome = select_ok(keys.iter().map(|key| test.try_grant(&caller, key))).await;
-        // A master that is full, cannot save or lacks replicas refuses every node alike, and still serves reads and releases.
-        let is_denied =
-            |error: &StoreError| error.is_permission_denied() || error.kind() == Some(ErrorKind::UnknownCommand);
-        outcome.err().filter(is_denied).map(|error| format!("no lock can be granted: {}", escape(error.to_string())))
-    }
-
-    pub(crate) fn unprotected_locks(&self, status: &RecoveryStatus) -> UnprotectedLocks {
+    pub(crate) fn unprotected_locks(&self, status: &RecoveryStatus, eviction: Eviction) -> UnprotectedLocks {
         let searches_leases = self.node.store.leases().is_recording();
         let unsearched_leases = if searches_leases { self.node.membership.roster().unsearched_leases() } else { 0 };
         let refusal = status.refusal.clone().or_else(|| self.permissions.recovery_lacks().filter(|_| searches_leases));
         let refused = if refusal.is_some() { status.protected_locks } else { status.denied_locks };
+        let evictable =
+            if eviction == Eviction::Impossible { 0 } else { status.protected_locks.saturating_sub(refused) };
         UnprotectedLocks {
             over_memory: status.unprotected[Unprotected::Memory],
             oversized: status.unprotected[Unprotected::Size],
             of_other_type: status.unprotected[Unprotected::Type],
             left_out_by_rule: status.unprotected[Unprotected::Rule],
             // No lock is counted twice.
-            uncopied: status.uncopied_locks.saturating_sub(refused),
+            uncopied: status.uncopied_locks.saturating_sub(refused + evictable),
+            evictable,
             too_old_nodes: self.node.membership.too_old_peers(),
             of_lost_nodes: self
                 .recovery
@@ -179,13 +156,13 @@ impl UpstreamHealth {
     }
 
     /// Why the upstream cannot grant locks although it replies. Applies to an upstream with a single master.
-    pub fn unusable_reason(&self) -> Option<String> {
+    fn unusable_reason(&self) -> Option<String> {
         self.incompatibility_reason()
             .or_else(|| self.monitor.server_statuses().into_iter().find_map(|server| server.login_rejection))
     }
 
     /// Why this node acknowledges no leases although the master replies. Applies to an upstream with a single master.
-    pub fn unconfirmed_reason(&self) -> Option<String> {
+    fn unconfirmed_reason(&self) -> Option<String> {
         let is_cut_off = !self.master_confirmation.report().cut_off_masters.is_empty();
         is_cut_off.then(|| MasterUnconfirmed.to_string())
     }
@@ -261,7 +238,8 @@ impl UpstreamHealth {
 
     /// Builds the `LOCK.HEALTH` reply.
     pub async fn health_reply(&self) -> LockReply {
-        let report = self.fresh_health_report().await;
+        let (report, tested) = tokio::join!(self.fresh_health_report(), self.grant_test.result());
+        let obstacle = self.known_grant_obstacle(&report).or(tested);
         let mut fields = health_score_fields(&report);
         let mode = self.node.settings.lock_keys.global_mode();
         let servers = self.health_by_server(&report);
@@ -269,6 +247,7 @@ impl UpstreamHealth {
         fields.extend(health_metric_fields(&report));
         fields.push(("upstreams", array(servers.iter().map(|(server, report)| server_health_reply(server, report)))));
         fields.push(("unprotected_locks", integer(report.unprotected_locks)));
+        fields.push(("grant_obstacle", obstacle.map_or(LockReply::Nil, bulk)));
         LockReply::Map(fields)
     }
 

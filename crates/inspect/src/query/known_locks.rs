@@ -3,7 +3,6 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_util::future::join;
 use lockgate_core::detect::{Family, to_family_glob};
 use lockgate_core::domain::{Db, FastSet, LockKey, MonotonicTime};
 use lockgate_core::hash::stable_hash;
@@ -13,13 +12,12 @@ use lockgate_locks::holds::Holds;
 use lockgate_node::Node;
 use lockgate_node::peers::response::{LockInventory, NodeLocks};
 use lockgate_node::peers::{OrEmpty, Query, query};
-use lockgate_store::unlisted::{has_issued_fences, read_import_id};
+use lockgate_store::unlisted::has_issued_fences;
 use lockgate_store::{Store, StoreError};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::router::Router;
 
-use super::outage::read_unless_down;
 use super::unlisted::{Causes, UnlistedLocks};
 
 /// A node sends at most this many names, or else families.
@@ -151,18 +149,16 @@ impl LockDirectory {
     ) -> (Vec<(Arc<str>, Option<NodeLocks>)>, Option<Causes>) {
         self.node.store.freezes().wait_until_loaded().await;
         let is_quorum = !Store::has_single_master(service);
-        let read_import = read_unless_down(&self.node.clock, service, read_import_id(service));
-        let import = async { if is_quorum { None } else { read_import.await.ok().flatten() } };
-        let (responses, import_id) = join(self.node.rpc.query_all(request), import).await;
+        let responses = self.node.rpc.query_all(request).await;
         let mut answers: Vec<_> = responses.silent_peers.into_iter().map(|node| (node, None)).collect();
         for (node, LockInventory { unlisted_for_ms, locks }) in responses.received {
             self.adopt_unlisted_time(unlisted_for_ms.0);
             answers.push((node, Some(locks)));
         }
         let lost_at = self.node.membership.roster().locks_lost_at();
-        let may_have_unlisted = import_id.is_some() || self.unlisted_for_ms() != Some(0);
+        let may_have_unlisted = self.unlisted_for_ms() != Some(0);
         // On a quorum every lock is also on a master without data, whose keys are all read.
-        (answers, (may_have_unlisted && !is_quorum).then_some(Causes { lost_at, import_id }))
+        (answers, (may_have_unlisted && !is_quorum).then_some(Causes { lost_at }))
     }
 
     /// `None` if there are too many.

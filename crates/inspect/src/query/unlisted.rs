@@ -17,7 +17,6 @@ const DATABASES_MAX: usize = 256;
 pub struct Causes {
     /// When a node was last lost.
     pub lost_at: Option<MonotonicTime>,
-    pub import_id: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -54,7 +53,7 @@ impl UnlistedLocks {
     pub fn is_searched(&self, db: Db, causes: Causes) -> bool {
         let mut state = self.0.lock();
         let Some(search) = state.search(db) else { return false };
-        if search.causes != causes && (causes.lost_at != search.causes.lost_at || causes.import_id.is_some()) {
+        if search.causes != causes {
             *search = Search { causes, found: std::mem::take(&mut search.found), ..Search::default() };
         }
         search.is_complete
@@ -113,7 +112,7 @@ mod tests {
     fn a_search_is_complete_only_after_every_page_and_until_the_next_loss() {
         let unlisted = UnlistedLocks::default();
         let key = LockKey::new(0, b"job");
-        let lost_at = |at| Causes { lost_at: Some(MonotonicTime(at)), import_id: None };
+        let lost_at = |at| Causes { lost_at: Some(MonotonicTime(at)) };
         assert!(!unlisted.is_searched(0, lost_at(1)));
         unlisted.record_page(0, (0, 7), [key.clone()].into_iter());
         unlisted.record_page(0, (9, 0), [].into_iter());

@@ -191,8 +191,8 @@ impl AcquireCall<'_> {
             return self.record_and_reply(lease, answer, acquirer.node.clock.now());
         }
         // The script would grant a holder's repeat, although that hold may have ended before the failover.
-        if matches!(stage, CallStage::Admitted) && args.wait_ms == 0 {
-            acquirer.confirmation.ensure_not_guarded(key)?;
+        if matches!(stage, CallStage::Admitted) {
+            acquirer.confirmation.ensure_may_grant(key, args.wait_ms > 0)?;
         }
         let mut waiter = self.enter_queue(stage).await?;
         *lease = InitialLease::new(waiter.lease_ms(), args.binding, self.arrived_at);
@@ -271,7 +271,7 @@ impl AcquireCall<'_> {
             }
             AcquireResult::ShuttingDown if acquirer.wait_queues.is_closing() => Err(LockError::ShuttingDown),
             AcquireResult::NotGranted if args.fence.is_none() => {
-                acquirer.confirmation.ensure_not_guarded(key)?;
+                acquirer.confirmation.ensure_may_grant(key, false)?;
                 // A waiter looks again when a freeze ends.
                 let since = if args.wait_ms == 0 { self.arrived_at } else { now };
                 ensure_not_frozen_since(&acquirer.node.store, key, acquirer.node.clock.to_instant(since))

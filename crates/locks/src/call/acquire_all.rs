@@ -189,8 +189,8 @@ impl<'a> AcquireAllCall<'a> {
                     // Release the provisional hold before waiting. Otherwise the call could queue behind its own hold.
                     drop(provisional.take());
                     let left_ms = deadline.map_or(0, |deadline| deadline.micros_since(clock.now()) / 1000);
+                    attempts.acquirer.confirmation.ensure_may_grant(key, left_ms > 0)?;
                     if left_ms == 0 {
-                        attempts.acquirer.confirmation.ensure_not_guarded(key)?;
                         return ensure_not_frozen_since(&attempts.acquirer.node.store, key, tried_at)
                             .map(|()| LockReply::Nil);
                     }
@@ -212,13 +212,13 @@ impl<'a> AcquireAllCall<'a> {
         }
     }
 
-    /// The index of the first key that is under a restart guard, or that is frozen and that the owner does not hold already.
+    /// The index of the first key whose grants are stopped, or that is frozen and that the owner does not hold already.
     async fn find_frozen_key(&self) -> Option<usize> {
         let AcquireAllAttempts { acquirer, keys, args, .. } = &*self.attempts;
         let link = &self.ctx.service_link;
         let store = &acquirer.node.store;
         store.freezes().wait_until_loaded().await;
-        if let Some(index) = keys.iter().position(|key| store.leases().guard_left_ms(key).is_some()) {
+        if let Some(index) = keys.iter().position(|key| store.leases().grant_stop(key).is_some()) {
             return Some(index);
         }
         for (index, key) in keys.iter().enumerate().filter(|(_, key)| store.freezes().is_frozen(key)) {

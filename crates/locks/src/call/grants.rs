@@ -61,18 +61,25 @@ impl PendingGrant<'_> {
         self.grants.confirmation.confirm(self.service_caller, &self.hold_key(), lease).await
     }
 
-    /// Gives a `LOCK.*` hold its lease again if the confirmation was slow, as when a peer hangs. Returns `false` if the hold has ended.
-    pub async fn restore_lease(&self, may_wait: bool) -> bool {
+    /// Gives a `LOCK.*` hold its lease again if the confirmation was slow, as when a peer hangs. Fails if the hold may have ended.
+    pub async fn restore_lease(&self, may_wait: bool) -> Result<(), Unconfirmed> {
         let Node { clock, store, .. } = &*self.grants.node;
-        let is_used_up =
-            |lease_ms: &u64| clock.now() > self.granted_at.plus_ms(confirmation_allowance_ms(*lease_ms, may_wait));
-        let Some(lease_ms) = self.value_spec.fenced_lease_ms().filter(is_used_up).filter(|_| self.is_unreported) else {
-            return true;
+        let has_passed = |ms: u64| clock.now() > self.granted_at.plus_ms(ms);
+        let is_used_up = |lease_ms: &u64| has_passed(confirmation_allowance_ms(*lease_ms, may_wait).min(*lease_ms));
+        let Some(lease_ms) = self.value_spec.fenced_lease_ms().filter(is_used_up) else { return Ok(()) };
+        // A repeat is not renewed, because its owner may have set another lease meanwhile.
+        let renewal = match self.is_unreported {
+            true => store.renew_lease(self.service_caller, &self.hold_key(), &self.grant.value, lease_ms).await.ok(),
+            false => None,
         };
-        !matches!(
-            store.renew_lease(self.service_caller, &self.hold_key(), &self.grant.value, lease_ms).await,
-            Ok(false)
-        )
+        match renewal {
+            Some(true) => Ok(()),
+            _ if has_passed(lease_ms.saturating_sub(GRANT_AGE_MAX_MS).max(lease_ms / 2)) => {
+                Err(Unconfirmed::LeaseEnded)
+            }
+            // The hold was forced or released. Its reply is like any that such a command overtakes.
+            Some(false) | None => Ok(()),
+        }
     }
 
     /// Keeps the grant, which is about to be reported.

@@ -10,6 +10,7 @@ mod asynchronous;
 mod attempt;
 mod grants;
 mod ids;
+mod import;
 pub mod release;
 mod requester;
 mod running;

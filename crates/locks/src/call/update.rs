@@ -133,7 +133,7 @@ impl Updater {
             this.holds.apply(hold_key, HoldChange::Extended { hold: None, until: now.plus_ms(lease_ms) }, now);
             this.queue_driver.apply_event(&key, Event::Extended { lease_ms }, &service);
             let lease = WrittenLease::Extended { owner: owner.as_bytes(), fence, sent_at, lease_ms };
-            let confirmed = this.confirmation.confirm(&service, hold_key, lease).await;
+            let confirmed = this.confirmation.confirm_in_time(&service, hold_key, lease).await;
             extension.finish(if confirmed.is_ok() { LeaseOutcome::Applied } else { LeaseOutcome::Unknown });
             // The automatic renewal was scheduled for the previous lease. It runs only now, because it would change the lease that is being confirmed.
             this.keepalives.request_recheck(&key, owner.as_bytes());
@@ -209,7 +209,7 @@ impl Updater {
         self.confirmation.ensure_not_cut_off(&key)?;
         self.node.store.freezes().wait_until_loaded().await;
         ensure_not_frozen(&self.node.store, &key)?;
-        self.confirmation.ensure_not_guarded(&key)?;
+        self.confirmation.ensure_may_grant(&key, false)?;
         if args.ttl_ms.is_none() && self.node.settings.is_strict() {
             self.ensure_kept_lease_is_guarded(ctx, &key, &from).await?;
         }
@@ -246,7 +246,7 @@ impl Updater {
         );
         self.grants.announce_fence_offset().await;
         let lease = WrittenLease::Granted { value: &grant.value, lease_ms: left_ms.unwrap_or(u64::MAX) };
-        let confirmed = self.confirmation.confirm(&ctx.service_link, &received, lease).await;
+        let confirmed = self.confirmation.confirm_in_time(&ctx.service_link, &received, lease).await;
         confirmed.map_err(|why| LockError::unconfirmed(&key, UnconfirmedChange::Transfer, why))?;
         Ok(integer(grant.fence.0))
     }

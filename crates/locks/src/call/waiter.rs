@@ -13,7 +13,7 @@ use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{Grant, RankInput, ValueSpec};
 use lockgate_core::value::LockValue;
 use lockgate_node::Node;
-use lockgate_node::error::{LockError, Unconfirmed};
+use lockgate_node::error::LockError;
 use lockgate_node::settings::UserLimitGuard;
 use lockgate_node::tasks::DetachOnDrop;
 use lockgate_resp::commands::lock_args::AcquireArgs;
@@ -540,12 +540,10 @@ impl Waiter {
         let cancellable = (request.may_wait && origin == GrantOrigin::New && is_slow).then(|| {
             waiters.queue_driver.unconfirmed_waiters.register(&key, request.call, request.value_spec.display_owner())
         });
-        let mut failure = pending.confirm().await.err();
-        // A call that cannot wait any longer, or whose hold was forced meanwhile, gets its grant as it would after a slow reply.
-        if failure.is_none() && !pending.restore_lease(request.may_wait).await && request.may_wait && !self.is_overdue()
-        {
-            failure = Some(Unconfirmed::LeaseEnded).filter(|why| pending.is_worth_retrying(why));
-        }
+        let failure = match pending.confirm().await {
+            Ok(()) => pending.restore_lease(request.may_wait).await.err(),
+            Err(why) => Some(why),
+        };
         let may_retry = request.may_wait && failure.as_ref().is_some_and(|why| pending.is_worth_retrying(why));
         if may_retry {
             // A confirmation can fail at once, and so can the next.

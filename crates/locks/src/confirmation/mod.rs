@@ -9,6 +9,7 @@ pub use replicas::{GuardedWrite, WrittenLease};
 use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime, ReplicaRequirement};
+use lockgate_core::recovery::GrantStop;
 use lockgate_core::value::LockValue;
 use lockgate_node::Node;
 use lockgate_node::error::{LockError, Unconfirmed};
@@ -76,18 +77,32 @@ impl LeaseConfirmation {
             WrittenLease::Granted { value, lease_ms } => {
                 LockValue::parse(value).and(self.permit_request(key, lease_ms))
             }
-            // During a cold start, extensions go on before this node can register.
-            WrittenLease::Extended { .. }
-                if self.node.store.leases().is_starting() && !self.node.settings.is_strict() =>
-            {
-                None
-            }
+            WrittenLease::Extended { .. } if self.extends_unregistered() => None,
             WrittenLease::Extended { lease_ms, .. } => self.permit_request(key, lease_ms),
         };
         match request.filter(|request| !request.is_granted()) {
             Some(request) => Box::pin(self.wait_for_permit(request, lease)).await,
             None => Ok(()),
         }
+    }
+
+    /// During the cold start of a node without peers, extensions go on before it can register.
+    fn extends_unregistered(&self) -> bool {
+        let Node { store, settings, membership, .. } = &*self.node;
+        store.leases().is_starting() && !settings.is_strict() && membership.is_alone()
+    }
+
+    /// Like [`Self::confirm`], for a lease that is not renewed afterwards. Fails if the wait has used it up.
+    pub async fn confirm_in_time(
+        &self,
+        service: &LinkCaller,
+        key: &LockKey,
+        lease: WrittenLease<'_>,
+    ) -> Result<(), Unconfirmed> {
+        let (WrittenLease::Granted { lease_ms, .. } | WrittenLease::Extended { lease_ms, .. }) = lease;
+        let ends_at = self.node.clock.now().plus_ms(lease_ms);
+        self.confirm(service, key, lease).await?;
+        if self.node.clock.now() < ends_at { Ok(()) } else { Err(Unconfirmed::LeaseEnded) }
     }
 
     async fn wait_for_permit(&self, request: PermitRequest<'_>, lease: WrittenLease<'_>) -> Result<(), Unconfirmed> {
@@ -101,12 +116,14 @@ impl LeaseConfirmation {
         Ok(self.master_confirmation.confirm(request.key.lock_name()).await?)
     }
 
-    /// Refuses a new `LOCK.*` hold of `key` during a restart guard.
+    /// Refuses a new `LOCK.*` hold of `key` while grants are stopped. A call that `may_wait` waits for a stop that ends by itself.
     #[inline]
-    pub fn ensure_not_guarded(&self, key: &LockKey) -> Result<(), LockError> {
-        self.node.store.leases().guard_left_ms(key).map_or(Ok(()), |left_ms| {
-            Err(LockError::unavailable(NoPermit::RestartGuard { left_ms }, CommandOutcome::NotGranted))
-        })
+    pub fn ensure_may_grant(&self, key: &LockKey, may_wait: bool) -> Result<(), LockError> {
+        match self.node.store.leases().grant_stop(key) {
+            None => Ok(()),
+            Some(GrantStop::RestartGuard { .. }) if may_wait => Ok(()),
+            Some(stop) => Err(LockError::unavailable(NoPermit::from(stop), CommandOutcome::NotGranted)),
+        }
     }
 
     /// Whether this node is cut off with the master of the lock `name`.

@@ -307,6 +307,7 @@ impl Membership {
     }
 
     fn reject_message(&self, why: SignatureError, now: MonotonicTime) -> NodeMessageAction<'static> {
+        let was_rejecting = self.roster().rejects_messages(now);
         let should_log = self.roster().record_auth_failure(now);
         match why {
             _ if !should_log => {}
@@ -320,7 +321,8 @@ impl Membership {
                 "a newer node uses an unsupported message format; run only consecutive Lockgate versions together"
             ),
         }
-        NodeMessageAction::None
+        // The sender hears nothing of a lone node otherwise.
+        if was_rejecting { NodeMessageAction::None } else { NodeMessageAction::Announce }
     }
 
     pub fn leadership_status(&self, now: MonotonicTime) -> LeadershipStatus {

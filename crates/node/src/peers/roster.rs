@@ -487,9 +487,15 @@ impl PeerRoster {
 
     /// Whether the peer list is complete: the subscription has lasted a node timeout, and no message has recently failed verification.
     pub fn knows_all_peers(&self, now: MonotonicTime) -> bool {
-        let has_auth_failures =
-            self.last_auth_failure.is_some_and(|(at, _)| now < at.plus_ms(self.local_node.peer_timeout_ms));
-        self.discovery_complete_at().is_some_and(|at| at <= now) && self.can_reach_peers(now) && !has_auth_failures
+        self.discovery_complete_at().is_some_and(|at| at <= now)
+            && self.can_reach_peers(now)
+            && !self.rejects_messages(now)
+    }
+
+    /// Whether a message has failed verification within the node timeout. This node then sends heartbeats even without peers, so two
+    /// nodes with different secrets both know of it for as long as they run.
+    pub fn rejects_messages(&self, now: MonotonicTime) -> bool {
+        self.last_auth_failure.is_some_and(|(at, _)| now < at.plus_ms(self.local_node.peer_timeout_ms))
     }
 
     /// When peer discovery ends: one node timeout after this node subscribed to node messages.

@@ -21,6 +21,7 @@ pub struct LiveSettings {
     owner_bytes_max: AtomicU64,
     meta_bytes_max: AtomicU64,
     allows_plain_set_nx: AtomicBool,
+    allows_eviction: AtomicBool,
     detects_deadlocks: AtomicBool,
     deadlock_policy: Mutex<DeadlockPolicy>,
 }
@@ -51,6 +52,7 @@ impl LiveSettings {
             owner_bytes_max: AtomicU64::default(),
             meta_bytes_max: AtomicU64::default(),
             allows_plain_set_nx: AtomicBool::default(),
+            allows_eviction: AtomicBool::default(),
             detects_deadlocks: AtomicBool::default(),
             deadlock_policy: Mutex::default(),
         };
@@ -69,6 +71,7 @@ impl LiveSettings {
         self.owner_bytes_max.store(config.limits.owner.0 as u64, Relaxed);
         self.meta_bytes_max.store(config.limits.meta.0 as u64, Relaxed);
         self.allows_plain_set_nx.store(config.fallback, Relaxed);
+        self.allows_eviction.store(config.allow_eviction, Relaxed);
         let prevents = config.deadlock.mode == DeadlockModeConfig::Prevent;
         // The call that closes a cycle is the most recent one.
         let victim = if prevents { VictimPolicy::Requester } else { config.deadlock.victim };
@@ -130,6 +133,10 @@ impl LiveSettings {
     /// Whether a `SET NX` that cannot be queued is forwarded as the plain command.
     pub fn allows_plain_set_nx(&self) -> bool {
         self.allows_plain_set_nx.load(Relaxed)
+    }
+
+    pub(super) fn allows_eviction(&self) -> bool {
+        self.allows_eviction.load(Relaxed)
     }
 
     #[inline]

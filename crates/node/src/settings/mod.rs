@@ -17,7 +17,7 @@ use lockgate_config::GUARDED_MAX_TTL;
 use lockgate_core::detect::TokenForm;
 use lockgate_core::domain::{Db, LockKey, ReplicaRequirement, WallClock};
 use lockgate_core::locks::QueueSettings;
-use lockgate_core::recovery::RecordRules;
+use lockgate_core::recovery::{Eviction, RecordRules};
 use lockgate_health as health;
 use lockgate_health::webhook::Webhook;
 use lockgate_store::{KeyLayout, LeaseRegistry};
@@ -291,6 +291,11 @@ impl LockSettings {
     /// Whether a restart guard can stop grants. The embedded server has only one node, and `failover.strict` makes it sync each write.
     pub fn has_register(&self) -> bool {
         self.recovers() && !self.is_upstream_embedded
+    }
+
+    /// Whether no `LOCK.*` lock is granted on a master with this `eviction`. A node finds that out when it refreshes its register.
+    pub fn stops_grants_for(&self, eviction: Eviction) -> bool {
+        self.has_register() && eviction.stops_grants(self.is_strict()) && !self.live.allows_eviction()
     }
 
     pub fn is_strict(&self) -> bool {

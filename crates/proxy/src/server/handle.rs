@@ -1,9 +1,9 @@
-//! The handle through which the admin HTTP server accesses the running proxy.
+//! The handle through which the admin HTTP server and the command line access the running proxy.
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::clients::AdminClientRegistration;
 use crate::shared::SharedState;
@@ -16,6 +16,8 @@ use lockgate_upstream::router::Router;
 
 /// How long a question about anonymous clients waits for the upstream. A client without a credential should learn that soon.
 const ACCESS_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A handle to the running proxy. It is cheap to clone, and any thread can use it.
 #[derive(Clone)]
@@ -95,6 +97,26 @@ impl ProxyHandle {
 
     pub fn is_draining(&self) -> bool {
         self.0.is_leaving.load(Ordering::Relaxed) || self.0.is_draining.load(Ordering::Relaxed)
+    }
+
+    /// Runs `work` on the calling thread, with links of its own. Blocks until it is done.
+    pub fn block_on<T>(&self, work: impl AsyncFnOnce(Rc<Router>) -> T) -> std::io::Result<T> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        Ok(tokio::task::LocalSet::new().block_on(&runtime, async { work(self.new_upstream_router()).await }))
+    }
+
+    /// Blocks until this node is ready, as `/readyz` means it. Returns why it is not after `limit`.
+    pub fn wait_until_ready(&self, limit: Duration) -> Result<(), String> {
+        let deadline = Instant::now() + limit;
+        let ready = self.block_on(async |router| {
+            loop {
+                match self.lock_service().upstream_health().readiness(&router).await {
+                    Err(_) if Instant::now() < deadline => tokio::time::sleep(READINESS_POLL_INTERVAL).await,
+                    readiness => return readiness,
+                }
+            }
+        });
+        ready.map_err(|error| error.to_string())?
     }
 
     /// Creates a router for the calling thread. Must be called inside a `LocalSet`.

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 pub use self::handle::ProxyHandle;
 use self::listener::{BoundSockets, ListenError, bind};
 pub use self::listener::{InheritedSockets, canonical_address, is_address_in_use};
-use self::worker_thread::{StopSignal, start_workers};
+use self::worker_thread::{Stage, start_workers};
 use crate::clients::ControlRequest;
 use crate::drain::ShutdownRedirect;
 use crate::password_rotation::spawn_password_reader;
@@ -60,7 +60,7 @@ pub enum StartError {
 pub struct RunningProxy {
     address: String,
     shared: Arc<SharedState>,
-    stop_sender: watch::Sender<StopSignal>,
+    stop_sender: watch::Sender<Stage>,
     workers: Vec<JoinHandle<()>>,
     socket_path: Option<PathBuf>,
     /// The audit log writer. It is dropped last, so that events caused by the shutdown are still logged.
@@ -73,7 +73,7 @@ pub struct RunningProxy {
 #[derive(Default)]
 pub struct ProcessInheritance {
     pub sockets: InheritedSockets,
-    /// Whether an older Lockgate process still serves this address. That process exits once this one is ready.
+    /// Whether an older Lockgate process still serves this address. It keeps the clients until [`RunningProxy::accept_clients`].
     pub has_predecessor: bool,
 }
 
@@ -126,7 +126,8 @@ pub fn start_proxy(
         let audit = auditor.audit_log().clone();
         shared.lock_service.events().enable_audit(audit, move |id| registry.address_of(id));
     }
-    let (stop_sender, stop_receiver) = watch::channel(StopSignal::Run);
+    let (stop_sender, stop_receiver) =
+        watch::channel(if inheritance.has_predecessor { Stage::Standby } else { Stage::Run });
     let workers = start_workers(&shared, worker_sockets, &stop_receiver)?;
     Ok(RunningProxy {
         address,
@@ -139,7 +140,26 @@ pub fn start_proxy(
     })
 }
 
+/// Starts a node that listens nowhere, for a subcommand that needs what only a node can do. No client is ever sent to it.
+pub fn start_without_clients(config: Arc<Config>, authority: MasterSource) -> Result<RunningProxy, StartError> {
+    let connector = Connector::with_tls(ClientTls::load_for_upstream(&config)?);
+    let links = LinkSettings { connector, ..link_settings(&config) };
+    let live = Arc::new(LiveConfig::new(Config::clone(&config)));
+    let shared = build_shared_state(&config, live, authority, lock_settings(&config, ""), links, None);
+    shared.lock_service.membership().announce_leaving();
+    spawn_password_reader(&config, &shared.lock_service)?;
+    let (stop_sender, stop_receiver) = watch::channel(Stage::Run);
+    let workers = start_workers(&shared, vec![Vec::new()], &stop_receiver)?;
+    let (address, socket_path, audit_writer, listener_fds) = Default::default();
+    Ok(RunningProxy { address, shared, stop_sender, workers, socket_path, audit_writer, listener_fds })
+}
+
 impl RunningProxy {
+    /// Begins to accept the connections that have gone to the predecessor so far.
+    pub fn accept_clients(&self) {
+        self.stop_sender.send_replace(Stage::Run);
+    }
+
     /// The listening address as clients write it, such as `127.0.0.1:6379`.
     pub fn address(&self) -> String {
         self.address.clone()
@@ -177,7 +197,7 @@ impl RunningProxy {
             other_nodes: others,
             started_at: Instant::now(),
         });
-        self.stop_sender.send_replace(StopSignal::Drain);
+        self.stop_sender.send_replace(Stage::Drain);
         // Close the listeners before sending `MOVING`, so that a client that reconnects immediately does not reach this process again.
         let close_deadline = Instant::now() + LISTENER_CLOSE_TIMEOUT;
         while self.shared.open_listeners.load(Ordering::Acquire) > 0 && Instant::now() < close_deadline {
@@ -194,7 +214,7 @@ impl RunningProxy {
             tracing::warn!(left, "drain_timeout expired; closing the clients that are still busy");
             close_clients(&self.shared);
         }
-        self.stop_sender.send_replace(StopSignal::Exit);
+        self.stop_sender.send_replace(Stage::Exit);
         for worker in self.workers {
             let _ = worker.join();
         }

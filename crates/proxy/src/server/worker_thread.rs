@@ -41,9 +41,11 @@ const IDLE_SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// How long shutdown waits for background work other than releases, and for its goodbye to the peers.
 const SHUTDOWN_UNLOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The shutdown stage that the workers are told to enter.
+/// The stage that the workers are told to enter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StopSignal {
+pub enum Stage {
+    /// Leave the connections to the process that this one replaces.
+    Standby,
     Run,
     /// Stop accepting connections, but keep serving the existing clients.
     Drain,
@@ -61,7 +63,7 @@ type StartupGuard = std::sync::mpsc::Sender<Infallible>;
 pub fn start_workers(
     shared: &Arc<SharedState>,
     sockets: Vec<WorkerSockets>,
-    stop: &watch::Receiver<StopSignal>,
+    stop: &watch::Receiver<Stage>,
 ) -> io::Result<Vec<JoinHandle<()>>> {
     let (startup, all_started) = std::sync::mpsc::channel();
     let spawn = move |(number, sockets)| spawn_worker(number, shared.clone(), sockets, stop.clone(), startup.clone());
@@ -75,7 +77,7 @@ fn spawn_worker(
     number: usize,
     shared: Arc<SharedState>,
     sockets: WorkerSockets,
-    stop: watch::Receiver<StopSignal>,
+    stop: watch::Receiver<Stage>,
     startup: StartupGuard,
 ) -> io::Result<JoinHandle<()>> {
     let warmups = shared.warmup_channels.add_worker();
@@ -100,7 +102,7 @@ fn spawn_worker(
 async fn run_worker(
     shared: Arc<SharedState>,
     sockets: WorkerSockets,
-    mut stop: watch::Receiver<StopSignal>,
+    mut stop: watch::Receiver<Stage>,
     is_primary: bool,
     mut warmups: mpsc::UnboundedReceiver<WarmupReplySender>,
     startup: StartupGuard,
@@ -134,7 +136,7 @@ async fn run_worker(
         tokio::task::spawn_local(accept_connections(worker.clone(), listener, is_tls, stop.clone()));
     }
     drop(startup);
-    let _ = stop.wait_for(|stop| *stop == StopSignal::Exit).await;
+    let _ = stop.wait_for(|stop| *stop == Stage::Exit).await;
     // Before exiting, wait for the release of the disconnected clients' `EPHEMERAL` locks, and of locks granted too late to reach them.
     let _ = tokio::time::timeout(SHUTDOWN_UNLOCK_TIMEOUT, worker.lock_service().wait_until_idle()).await;
     if let Some(watch) = watch {
@@ -148,18 +150,14 @@ async fn run_worker(
 }
 
 /// Accepts connections until draining starts.
-async fn accept_connections(
-    worker: Rc<Worker>,
-    listener: Listener,
-    is_tls: bool,
-    mut stop: watch::Receiver<StopSignal>,
-) {
+async fn accept_connections(worker: Rc<Worker>, listener: Listener, is_tls: bool, mut stop: watch::Receiver<Stage>) {
     worker.shared.open_listeners.fetch_add(1, Ordering::AcqRel);
+    let _ = stop.wait_for(|stage| *stage != Stage::Standby).await;
     restart_on_panic("accepting clients", async || {
         loop {
             tokio::select! {
                 socket = listener.accept() => handle_connection(&worker, socket, is_tls),
-                _ = stop.wait_for(|stop| *stop != StopSignal::Run) => break,
+                _ = stop.wait_for(|stop| *stop != Stage::Run) => break,
             }
         }
     })
@@ -227,8 +225,9 @@ fn spawn_upstream_monitors(shared: &Arc<SharedState>, router: &Rc<Router>) {
     }
     let lock_service = shared.lock_service.clone();
     let own_router = router.clone();
-    spawn_restart_on_panic("testing permissions", async move || {
-        lock_service.upstream_health().run_permission_checks(&own_router).await;
+    spawn_restart_on_panic("testing permissions and grants", async move || {
+        let health = lock_service.upstream_health();
+        tokio::join!(health.run_permission_checks(&own_router), health.run_grant_tests(&own_router));
     });
     let state = shared.clone();
     spawn_restart_on_panic("probing the masters", async move || {

@@ -1,5 +1,5 @@
-//! Follows the groups in which this node has leases. A group's marker changes with every holder, so its holds are read again only when
-//! its revision does.
+//! Follows the groups in which this node has leases. A group's marker changes with every holder, so its holds are compared with the
+//! ledger only when its revision does.
 
 use lockgate_core::domain::{FastMap, FastSet, LockKey};
 use lockgate_core::group::GroupMarker;
@@ -31,7 +31,7 @@ impl GroupLeases {
         self.changed.drain()
     }
 
-    /// Records the `value` that was read for a check of `key`, a lock or a hold key. Returns the other holds that have to be checked again.
+    /// Records the `value` that was read for a check of `key`, a lock or a hold key. Returns the holds that may have been cut short.
     pub fn on_read(
         &mut self,
         key: &LockKey,
@@ -46,8 +46,8 @@ impl GroupLeases {
         let mut group = self.groups.remove(&lock).unwrap_or_default();
         let mut outdated = FastSet::default();
         if version != Some(group.version) {
-            outdated = std::mem::take(&mut group.hold_keys);
-            outdated.remove(key);
+            group.hold_keys.retain(&has_lease);
+            outdated.extend(group.hold_keys.iter().filter(|hold_key| *hold_key != key).cloned());
         }
         group.hold_keys.extend(key.holder().and(version).map(|_| key.clone()));
         if group.hold_keys.len() >= group.prune_at_len {
@@ -83,7 +83,7 @@ mod tests {
         let ann = lock.for_holder(b"ann");
         assert_eq!([read(&ann, Some((1, 0))), read(&lock, Some((2, 0)))], [[], []]);
         assert_eq!(read(&lock, Some((1, 1))), std::slice::from_ref(&ann));
-        assert_eq!(read(&ann, Some((1, 1))), []);
+        assert_eq!(read(&lock, Some((2, 1))), []);
         assert_eq!(read(&lock, None), [ann]);
         assert!(leases.groups.is_empty());
     }

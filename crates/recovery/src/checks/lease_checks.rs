@@ -128,7 +128,7 @@ impl LeaseChecks {
             has_change |= disagrees && !is_collection && !value.flatten().is_some_and(is_group_marker);
             let outdated =
                 self.groups.on_read(&key, value.flatten(), |hold_key| leases.ledger(hold_key).has_lease(hold_key));
-            outdated.iter().for_each(|hold_key| self.recovery.leases.request_check(hold_key));
+            self.recovery.checks.request_comparison(key.lock().into_owned(), outdated);
             if needs_lease || disagrees {
                 self.recovery.checks.request_checks_of([key]);
             }

@@ -3,9 +3,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use lockgate_core::domain::LockKey;
+use futures_util::future::join_all;
+use lockgate_core::domain::{FastSet, LockKey};
+use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::recovery::SlotSet;
 use lockgate_locks::holds::Holds;
+use lockgate_store::HoldSelection;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::SlotTable;
 use lockgate_upstream::router::Router;
@@ -76,11 +79,29 @@ impl Checker<'_> {
         failed_slots
     }
 
+    /// Those of `hold_keys` that the group of `lock` does not have as this node knows them. If it cannot be read, that is all of them.
+    async fn find_changed_holds(&self, lock: LockKey, mut hold_keys: FastSet<LockKey>) -> FastSet<LockKey> {
+        let RecoveryContext { node, leases, .. } = self.recovery;
+        let caller = self.router.service_caller(lock.db);
+        let group = node.store.read_holds(&caller, &lock, HoldSelection::Some(HOLDERS_MAX)).await;
+        let now = leases.now();
+        for hold in group.into_iter().flat_map(|group| group.holds) {
+            let hold_key = lock.for_value(&hold.value);
+            if leases.ledger(&hold_key).agrees_with_lease(&hold_key, &hold.value, hold.left_ms.unwrap_or(0), now) {
+                hold_keys.remove(&hold_key);
+            }
+        }
+        hold_keys
+    }
+
     async fn check_changed_keys(&self) {
         loop {
             self.recovery.checks.inspection_requested.notified().await;
             let mut keys = self.recovery.checks.take_inspections();
             let screened = self.recovery.checks.take_checks_to_screen();
+            let comparisons = self.recovery.checks.take_comparisons().into_iter();
+            let changed = join_all(comparisons.map(|(lock, hold_keys)| self.find_changed_holds(lock, hold_keys))).await;
+            keys.extend(changed.into_iter().flatten());
             keys.extend(screened.iter().map(|check| check.key.clone()));
             // The watch link may have been waiting for room.
             self.recovery.leases.request_checks();

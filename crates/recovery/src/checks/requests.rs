@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use lockgate_core::domain::{FastSet, LockKey, MonotonicTime};
+use lockgate_core::domain::{FastMap, FastSet, LockKey, MonotonicTime};
 use lockgate_core::recovery::DueCheck;
 use lockgate_node::Node;
 use lockgate_store::RegistryControl;
@@ -29,6 +29,8 @@ pub type OnChecked = Box<dyn FnOnce() + Send>;
 #[derive(Default)]
 struct Pending {
     keys_to_inspect: Vec<LockKey>,
+    /// For each lock, the hold keys that may have been cut short.
+    groups_to_compare: FastMap<LockKey, FastSet<LockKey>>,
     screening: CheckScreening,
     /// What to do once all locks have been read again.
     waiting_checks: Vec<OnChecked>,
@@ -81,6 +83,18 @@ impl CheckRequests {
     pub fn request_checks_of(&self, keys: impl IntoIterator<Item = LockKey>) {
         self.pending.lock().keys_to_inspect.extend(keys);
         self.inspection_requested.notify_one();
+    }
+
+    /// Has the group of `lock` read once, and then only those of `hold_keys` that differ from their leases.
+    pub fn request_comparison(&self, lock: LockKey, hold_keys: FastSet<LockKey>) {
+        if !hold_keys.is_empty() {
+            self.pending.lock().groups_to_compare.entry(lock).or_default().extend(hold_keys);
+            self.inspection_requested.notify_one();
+        }
+    }
+
+    pub fn take_comparisons(&self) -> FastMap<LockKey, FastSet<LockKey>> {
+        std::mem::take(&mut self.pending.lock().groups_to_compare)
     }
 
     pub fn inspection_count(&self) -> usize {

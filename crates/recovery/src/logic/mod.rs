@@ -4,6 +4,7 @@ mod epoch_history;
 mod lease_index;
 mod listed_nodes;
 mod missed_nodes;
+mod recipients;
 pub mod register;
 pub mod restore;
 mod roster;
@@ -15,6 +16,7 @@ pub use epoch_history::EpochHistory;
 pub use lease_index::{IndexState, IndexStep, LeaseIndex, StepResult, WrittenIndex, first_free_chunk, index_expiry};
 pub use listed_nodes::{ListedNodes, PollThresholds};
 pub use missed_nodes::MissedNodes;
+pub use recipients::{Recipients, Stay};
 pub use roster::{
     HeldLeases, IndexManifest, LeaseCount, MissedRound, NodeRecord, Phase, Roster, RosterEdit, Round,
     STORED_CHUNKS_MAX, StoredIndex,

@@ -9,7 +9,6 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_core::recovery::{SlotPlacements, SlotSet};
 use lockgate_node::peers::{RpcRequest, WantsResponse};
 use lockgate_store::{KeyLayout, StoreError};
-use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::{Epoch, EpochGate};
 use lockgate_upstream::lock_masters::LockMaster;
@@ -20,9 +19,9 @@ use super::slots_of;
 use super::witnesses::ask_peers_to_read;
 use crate::connections::verify;
 use crate::context::RecoveryContext;
-use crate::logic::register::{MasterClock, MasterFacts, RegistrationId};
+use crate::logic::register::{GrantorNode, MasterClock, MasterFacts, RegistrationId};
 use crate::lookup::master_at;
-use crate::status::RegistrationError;
+use crate::status::{Obstacle, RegistrationError};
 use crate::storage::{DigestsChange, MasterConnection};
 
 /// While a node waits for another one or retries, the pause grows from `PAUSE_MIN` to `PAUSE_MAX`.
@@ -45,6 +44,8 @@ struct Registrar<'a> {
     facts: MasterFacts,
     /// When a master that has refused the register is asked again.
     refused_until: MonotonicTime,
+    /// Updates in quick succession share one question about evictions.
+    eviction_due_at: MonotonicTime,
 }
 
 /// When the next update is due.
@@ -66,9 +67,18 @@ pub async fn keep_registered(recovery: &RecoveryContext, router: &Rc<Router>, ep
             continue;
         };
         let id = gate.update(|state| state.register(&epoch.identity.epoch_name));
-        let (connection, facts, refused_until) = Default::default();
-        let mut registrar =
-            Registrar { recovery, router, gate, epoch: epoch.clone(), id, connection, facts, refused_until };
+        let (connection, facts, refused_until, eviction_due_at) = Default::default();
+        let mut registrar = Registrar {
+            recovery,
+            router,
+            gate,
+            epoch: epoch.clone(),
+            id,
+            connection,
+            facts,
+            refused_until,
+            eviction_due_at,
+        };
         let has_ended = async {
             while !epoch.is_ending() {
                 decisions.changed().await;
@@ -89,7 +99,7 @@ impl Drop for Registrar<'_> {
         let address = self.epoch.address.to_string();
         self.gate.update(|state| state.unregister(self.id));
         registrars.record_register_read(&address, None, (self.gate, &self.recovery.node.rpc));
-        self.recovery.state.guard.set_registration_error(address, None);
+        self.recovery.state.guard.set_obstacle(address, None);
     }
 }
 
@@ -102,10 +112,10 @@ impl Registrar<'_> {
         loop {
             let next = match master_at(self.router, &self.epoch.address).filter(|_| self.epoch.is_open()) {
                 Some(master) if self.cannot_see_failovers() => {
-                    self.do_without(&master, Some(RegistrationError::HiddenFailovers))
+                    self.do_without(&master, Some(RegistrationError::HiddenFailovers), true)
                 }
                 Some(master) if master.keys.are_all_moving() || self.gate.now() < self.refused_until => {
-                    self.do_without(&master, None)
+                    self.do_without(&master, None, true)
                 }
                 Some(master) if is_requested || self.is_update_due(&master) => {
                     let outcome = self.update(&master).await;
@@ -156,18 +166,26 @@ impl Registrar<'_> {
         self.recovery.node.membership.roster().recovery_peers().next().is_some()
     }
 
-    /// The master cannot keep a register at present. By default this node grants all the same, and `failover.strict` reports `error`.
-    fn do_without(&self, master: &LockMaster, error: Option<RegistrationError>) -> NextUpdate {
+    /// Whether this node knows that no other could guard its leases.
+    fn is_alone(&self) -> bool {
+        let has_met_all = self.recovery.node.membership.roster().has_met_subscribers();
+        !self.has_peers() && (has_met_all || !self.recovery.has_channels()) && !self.recovery.leases.has_peers()
+    }
+
+    /// Goes on without the register. With `is_exempt` this node grants all the same, unless it has `failover.strict`.
+    fn do_without(&self, master: &LockMaster, error: Option<RegistrationError>, is_exempt: bool) -> NextUpdate {
         let recovery = self.recovery;
         let address = self.epoch.address.to_string();
-        if !recovery.node.settings.is_strict() {
-            self.gate.update(|state| {
-                state.on_tick(recovery);
-                state.set_exempt(self.id, Some(&slots_of(&master.keys)));
-            });
+        let is_exempt = is_exempt && !recovery.node.settings.is_strict();
+        self.gate.update(|state| {
+            state.on_tick(recovery);
+            state.set_exempt(self.id, is_exempt.then(|| slots_of(&master.keys)).as_ref());
+        });
+        if is_exempt {
             recovery.registrars.record_register_read(&address, None, (self.gate, &recovery.node.rpc));
-        } else if error.is_some() {
-            recovery.state.guard.set_registration_error(address, error);
+        }
+        if let Some(error) = error {
+            recovery.state.guard.set_obstacle(address, Some(Obstacle { error, is_exempt }));
         }
         NextUpdate::AtRefresh
     }
@@ -175,7 +193,7 @@ impl Registrar<'_> {
     fn on_outcome(&mut self, master: &LockMaster, outcome: Result<NextUpdate, StoreError>) -> NextUpdate {
         let error = match outcome {
             Ok(next) => {
-                self.recovery.state.guard.set_registration_error(self.epoch.address.to_string(), None);
+                self.recovery.state.guard.set_obstacle(self.epoch.address.to_string(), None);
                 return next;
             }
             Err(error) => error,
@@ -185,22 +203,13 @@ impl Registrar<'_> {
             self.connection = None;
             return NextUpdate::Soon;
         }
-        // The peers would guard no lease that the register does not cover.
-        let is_strict = self.recovery.node.settings.is_strict();
-        if !is_strict && error.is_max_clients() && self.has_peers() {
-            static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-            if let Some(times) = LOG_LIMITER.record_occurrence() {
-                tracing::warn!(master = %self.epoch.address, times, "no LOCK.* lease is granted or extended: the master is at maxclients");
-            }
-            self.gate.update(|state| state.set_exempt(self.id, None));
-            return NextUpdate::AfterRefusal;
+        // No register can exist without the permission. After any other refusal, the peers would not guard what this node grants.
+        let is_exempt = error.is_permission_denied() || self.is_alone();
+        self.do_without(master, Some(RegistrationError::Refusal(error.to_string())), is_exempt);
+        if error.is_permission_denied() && !self.recovery.node.settings.is_strict() {
+            self.refused_until = self.gate.now().plus_ms(PERMISSION_RETRY_MS);
         }
-        if !is_strict {
-            let interval_ms = self.gate.read(|state| state.refresh_interval_ms());
-            let retry_ms = if error.is_permission_denied() { PERMISSION_RETRY_MS } else { interval_ms };
-            self.refused_until = self.gate.now().plus_ms(retry_ms);
-        }
-        self.do_without(master, Some(RegistrationError::Refusal(error.to_string())))
+        NextUpdate::AfterRefusal
     }
 
     async fn connect(&mut self, master: &LockMaster) -> Result<MasterConnection, StoreError> {
@@ -223,8 +232,14 @@ impl Registrar<'_> {
             None => self.connect(master).await?,
         };
         let connection = &mut self.connection.insert((connection, roster_slot)).0;
-        let (unix_ms, trip) = connection.read_clock().await?;
         let facts = &mut self.facts;
+        // Only a node that grants, or waits to, has to know.
+        let needs_eviction = facts.is_evicting || gate.update(|state| state.is_active());
+        if needs_eviction && self.eviction_due_at <= gate.now() {
+            facts.is_evicting = recovery.node.settings.stops_grants_for(connection.read_eviction().await?);
+            self.eviction_due_at = gate.now().plus_ms(gate.read(|state| state.refresh_interval_ms()) / 2);
+        }
+        let (unix_ms, trip) = connection.read_clock().await?;
         facts.clock = MasterClock { unix_ms: unix_ms.unwrap_or_else(|| recovery.node.clock.now_unix_ms()), trip };
         (facts.slots, facts.roster_slot) = (slots_of(&master.keys), roster_slot.map(Slot::number));
         facts.is_confirmed = recovery.master_confirmation.is_confirmed(&self.epoch.address);
@@ -240,8 +255,11 @@ impl Registrar<'_> {
         }
         let plan = gate.update(|state| {
             state.on_tick(recovery);
-            state.plan(id, facts, recovery)
+            state.set_evicting(id, facts);
+            (needs_eviction || !state.is_active()).then(|| state.plan(id, facts, recovery))
         });
+        // The first call has come meanwhile, and gets no permit before the master has said whether it evicts.
+        let Some(plan) = plan else { return Ok(NextUpdate::Now) };
         // A full master still extends leases.
         let reply = connection.update_roster(&plan.edits, DigestsChange::NoneIgnoringMaxmemory).await?;
         let is_applied = reply.0;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lockgate_config::url::Address;
+use lockgate_core::domain::MonotonicTime;
 use lockgate_node::peers::{RpcOrigin, WantsResponse, query, run_name};
 use lockgate_upstream::router::Router;
 
@@ -27,14 +28,18 @@ pub(super) async fn ask_peers_to_read(
 ) {
     loop {
         let changed = gate.changed.notified();
-        let Some((unseen, master)) = gate.read(|state| state.unseen(id, gate.now())).zip(master_at(router, address))
+        let Some((mut unseen, master)) =
+            gate.read(|state| state.unseen(id, gate.now())).zip(master_at(router, address))
         else {
             changed.await;
             continue;
         };
         let request =
             query::ReadRegisters { wants_response: WantsResponse(true), slot: Some(register_slot(&master.keys)) };
-        let responses = recovery.peers.ask_until_answered(&recovery.peers.live_peers(), &request).await;
+        let peers = recovery.peers.live_peers();
+        let unasked: Vec<_> = peers.iter().filter(|id| !unseen.asked_peers.contains(&***id)).cloned().collect();
+        let responses = recovery.peers.ask_until_answered(&unasked, &request).await;
+        unseen.asked_peers = peers.iter().map(|id| id.to_string()).collect();
         // A peer that has yet to complete a round which this node has completed may still begin a guard.
         let peers_suspect = merge_suspect_slots(&responses).intersection(&slots_of(&master.keys));
         if router
@@ -87,12 +92,16 @@ impl RecoveryContext {
             return;
         }
         let roster = self.node.membership.roster();
-        let grantors = roster.recovery_peers().filter(|(_, peer)| peer.is_compatible && peer.status.bound_ms > 0);
-        let announced: Vec<_> = grantors.map(|(id, peer)| (id.clone(), peer.run_id, peer.status.bound_ms)).collect();
+        let keepers = roster.recovery_peers().filter(|(_, peer)| peer.is_compatible && peer.status.keeps_leases);
+        let keepers: Vec<_> =
+            keepers.map(|(id, peer)| (id.clone(), peer.run_id, peer.status.bound_ms, peer.last_seen)).collect();
         drop(roster);
-        for (id, run_id, bound_ms) in announced {
-            if !gate.read(|state| state.knows_bound(&run_name(&id, run_id), bound_ms)) {
-                self.join_recoveries(&id);
+        let now = (self.node.clock.now(), gate.now());
+        for (id, run_id, bound_ms, last_seen) in keepers {
+            // A master at `maxclients` would give this node no connection when that peer next grants.
+            self.join_recoveries(&id);
+            let heard_at = MonotonicTime(now.1.0.saturating_sub(now.0.micros_since(last_seen)));
+            if gate.update(|state| state.on_announced_bound(&run_name(&id, run_id), bound_ms, heard_at)) {
                 gate.update_requests.send_replace(());
             }
         }

@@ -17,28 +17,51 @@ const REGISTERS_WITHIN_MS: u64 = 10_000;
 /// Why this node cannot be a grantor of a master.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RegistrationError {
-    #[error(
-        "does not show its failovers, as it denies INFO or has several shards; allow INFO, or turn failover.strict off"
-    )]
+    #[error("does not show its failovers, as it denies INFO or has several shards")]
     HiddenFailovers,
     #[error("refuses to list this node ({0})")]
     Refusal(String),
 }
 
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Obstacle {
+    pub error: RegistrationError,
+    /// This node grants there all the same.
+    pub is_exempt: bool,
+}
+
+impl Obstacle {
+    fn describe(&self, address: &str) -> String {
+        let Obstacle { error, is_exempt } = self;
+        match (is_exempt, error) {
+            (true, _) => format!("no restart guard protects this node's LOCK.* locks, because {address} {error}"),
+            (false, RegistrationError::HiddenFailovers) => {
+                format!(
+                    "failover.strict grants no LOCK.* lock, because {address} {error}; allow INFO, or turn failover.strict off"
+                )
+            }
+            (false, _) => format!("no LOCK.* lease is granted or extended, because {address} {error}"),
+        }
+    }
+}
+
 #[derive(Default)]
 pub struct GuardReport {
     /// By the master's address.
-    obstacles: Mutex<BTreeMap<String, RegistrationError>>,
+    obstacles: Mutex<BTreeMap<String, Obstacle>>,
     /// The end of the guard that was last logged.
     logged_until: Mutex<Option<MonotonicTime>>,
 }
 
 impl GuardReport {
-    pub fn set_registration_error(&self, address: String, obstacle: Option<RegistrationError>) {
+    pub fn set_obstacle(&self, address: String, obstacle: Option<Obstacle>) {
         let mut obstacles = self.obstacles.lock();
         match obstacle {
             Some(obstacle) if obstacles.get(&address) != Some(&obstacle) => {
-                tracing::error!(master = %address, "failover.strict grants no LOCK.* lock, because the master {obstacle}");
+                // The cause of an exemption has a warning of its own.
+                if !obstacle.is_exempt {
+                    tracing::error!("{}", obstacle.describe(&address));
+                }
                 obstacles.insert(address, obstacle);
             }
             Some(_) => {}
@@ -63,13 +86,13 @@ impl GuardReport {
 
     /// Why this node can grant no `LOCK.*` lock at all on some master.
     pub fn hidden_failovers(&self) -> Option<String> {
-        self.describe_error(|obstacle| *obstacle == RegistrationError::HiddenFailovers)
+        self.describe_error(|obstacle| !obstacle.is_exempt && obstacle.error == RegistrationError::HiddenFailovers)
     }
 
-    fn describe_error(&self, is_wanted: impl Fn(&RegistrationError) -> bool) -> Option<String> {
+    fn describe_error(&self, is_wanted: impl Fn(&Obstacle) -> bool) -> Option<String> {
         let obstacles = self.obstacles.lock();
         let (address, obstacle) = obstacles.iter().find(|(_, obstacle)| is_wanted(obstacle))?;
-        Some(format!("failover.strict grants no LOCK.* lock, because {address} {obstacle}"))
+        Some(obstacle.describe(address))
     }
 
     pub fn problems(&self, gate: &RegisterGate, node: &Node) -> GuardProblems {
@@ -82,7 +105,9 @@ impl GuardReport {
             peer.started_at_ms + REGISTERS_WITHIN_MS < now_unix_ms && !is_listed()
         });
         GuardProblems {
-            obstacle: self.describe_error(|_| true),
+            obstacle: self.describe_error(|obstacle| !obstacle.is_exempt),
+            is_strict: node.settings.is_strict(),
+            exemption: self.describe_error(|obstacle| obstacle.is_exempt),
             guard: gate.read(|state| state.guard_status(now)).map(|guard| RestartGuard {
                 left_ms: guard.until.micros_since(now) / 1000,
                 slot_count: gate.is_cluster().then(|| guard.slots.len()),

@@ -2,7 +2,7 @@
 
 mod guard;
 
-pub use guard::RegistrationError;
+pub use guard::{Obstacle, RegistrationError};
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

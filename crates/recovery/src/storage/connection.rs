@@ -9,6 +9,7 @@ use super::roster_reply::parse_roster;
 use crate::logic::{Roster, RosterEdit, RoundTrip};
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::domain::{Db, MonotonicTime};
+use lockgate_core::recovery::Eviction;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::reply::Reply;
 use lockgate_store::script::assemble_script;
@@ -147,6 +148,15 @@ impl MasterConnection {
             _ => None,
         });
         Ok((unix_ms, RoundTrip { sent_at, replied_at: self.leases.now() }))
+    }
+
+    /// Asks for the statistics only if the master's settings allow evictions.
+    pub async fn read_eviction(&mut self) -> Result<Eviction> {
+        let mut info = self.info(b"memory").await?;
+        if Eviction::from_info(|name| info_field(&info, name)) != Eviction::Impossible {
+            info.extend(self.info(b"stats").await?);
+        }
+        Ok(Eviction::from_info(|name| info_field(&info, name)))
     }
 
     /// How many bytes the master can take before it reaches `maxmemory`. `None` without a known limit.

@@ -112,6 +112,7 @@ pub fn required_permission(request: &LockRequest) -> Option<RequiredPermission> 
         | LockCommand::Freeze(_)
         | LockCommand::Thaw { .. }
         | LockCommand::Forget { .. } => Some(CONFIG_SET),
+        LockCommand::Import(_) => Some(RequiredPermission { is_write: true, ..CONFIG_GET_PERMISSION }),
         LockCommand::Stats | LockCommand::Health | LockCommand::Nodes | LockCommand::Freezes => Some(INFO_PERMISSION),
         LockCommand::Graph | LockCommand::Deadlocks { .. } => Some(SLOWLOG_GET_PERMISSION),
         LockCommand::SlowLog(SlowLogArgs::Get(_)) => Some(SLOWLOG_GET_PERMISSION),

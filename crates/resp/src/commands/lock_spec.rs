@@ -372,6 +372,25 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
         ..ADMIN_WRITE_SPEC
     },
     LockSpec {
+        name: "lock.import",
+        arity: -4,
+        keys: KeySpecLayout::First(&["RW", "insert"]),
+        summary: "Creates a hold that was granted elsewhere, unless the lock has a holder.",
+        since_version: "0.7.0",
+        arguments: &[
+            KEY_ARG,
+            OWNER_ARG,
+            ArgumentDoc { is_optional: true, ..keyword_arg("plain", "PLAIN") },
+            TTL_ARG,
+            FENCE_ARG,
+            keyword_option("SINCE", "unix-ms", ArgumentKind::Integer),
+            PRIORITY_ARG,
+            META_ARG,
+            MODE_ARG,
+        ],
+        ..ADMIN_WRITE_SPEC
+    },
+    LockSpec {
         name: "lock.freeze",
         arity: -3,
         summary: "Stops new grants of the locks that match a pattern, on all nodes.",
@@ -591,8 +610,17 @@ mod tests {
     fn flags_and_acl_categories_are_consistent() {
         for spec in LOCK_COMMANDS {
             let has = |flag: &str| spec.flags.contains(&flag);
-            if ["lock.force", "lock.freeze", "lock.thaw", "lock.config", "lock.cleanup", "lock.endguard", "lock.forget"]
-                .contains(&spec.name)
+            if [
+                "lock.force",
+                "lock.import",
+                "lock.freeze",
+                "lock.thaw",
+                "lock.config",
+                "lock.cleanup",
+                "lock.endguard",
+                "lock.forget",
+            ]
+            .contains(&spec.name)
             {
                 assert!(has("admin"), "{}", spec.name);
                 assert_eq!(spec.categories, ["@admin", "@dangerous"], "{}", spec.name);

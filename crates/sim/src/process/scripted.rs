@@ -294,6 +294,31 @@ fn cleanup_keeps_waiters_of_running_nodes() {
 }
 
 #[test]
+fn waiters_keep_their_order_when_the_clock_of_the_upstream_is_set_back() {
+    for (mode, promote_after_ms) in [("", 0), ("", 60_000), (" LIMIT 1", 0)] {
+        let config = move |config: &mut Config| {
+            config.promote_after = (promote_after_ms > 0).then(|| Duration::from_millis(promote_after_ms))
+        };
+        with_nodes(2, config, move |world| async move {
+            let mut holder = connect(&world, 0);
+            acquire(&mut holder, &format!("LOCK.ACQUIRE a w TTL 60000{mode}")).await;
+            let mut waiters = Vec::new();
+            for (number, node_index) in [0, 0, 1, 0, 1, 1].into_iter().enumerate() {
+                (number == 2).then(|| world.net.set_clocks_back(10_000));
+                waiters.push(connect(&world, node_index));
+                send_blocking(&waiters[number], &format!("LOCK.ACQUIRE a w{number} WAIT 5000{mode}")).await;
+            }
+            assert_eq!(run(&mut holder, "LOCK.RELEASE a w").await, Reply::Integer(1));
+            for (number, waiter) in waiters.iter_mut().enumerate() {
+                assert!(matches!(waiter.read_reply().await, Some(Reply::Integer(_))), "waiter {number}{mode}");
+                assert_eq!(run(waiter, &format!("LOCK.RELEASE a w{number}")).await, Reply::Integer(1));
+            }
+            assert!(world.upstream_keys(b"lockgate:q:").is_empty());
+        });
+    }
+}
+
+#[test]
 fn exceeding_max_waiting_returns_a_limit_error() {
     let limits = |config: &mut Config| {
         config.acl.limits.entry("default".into()).or_default().max_waiting = 1;

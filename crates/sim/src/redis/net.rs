@@ -55,6 +55,10 @@ struct Conditions {
     stall_changed: Notify,
     /// A connection attempt that begins while this is set never gets an answer.
     drops_attempts: Cell<bool>,
+    /// The servers answer a connection attempt as they do at `maxclients`.
+    is_over_client_limit: Cell<bool>,
+    /// Nothing reaches the node on its subscribed connections while this is set.
+    are_messages_stalled: Cell<bool>,
     /// The maximum one-way latency.
     max_latency_ms: Cell<u64>,
     /// A connection stops at the first request that this selects, until `deliver_delayed`.
@@ -125,6 +129,8 @@ pub struct Network {
     origin: Instant,
     origin_us: u64,
     last_us: Cell<u64>,
+    /// How far the servers' clocks have been set back.
+    setback_us: Cell<u64>,
     /// The instants that reached `INSTANT_OPERATIONS_MAX`.
     busy_instants: RefCell<BTreeSet<u64>>,
 }
@@ -169,6 +175,7 @@ impl Network {
             origin: Instant::now(),
             origin_us: now_us,
             last_us: Cell::new(0),
+            setback_us: Cell::new(0),
             busy_instants: RefCell::default(),
         });
         NET.set(Some(net.clone()));
@@ -271,11 +278,15 @@ impl Network {
         }
     }
 
+    pub fn set_clocks_back(&self, ms: u64) {
+        self.setback_us.update(|us| us + ms * 1000);
+    }
+
     /// Gives every server operation a distinct timestamp.
     fn update_time(&self, server: &mut Server) {
         let now_us = self.unix_us().max(self.last_us.get() + 1);
         self.last_us.set(now_us);
-        server.set_time(now_us);
+        server.set_time(now_us - self.setback_us.get());
         server.remove_expired();
     }
 
@@ -366,6 +377,27 @@ impl Network {
     /// Drops or answers the node's new connection attempts, as a packet filter does.
     pub fn set_dropping_attempts(&self, node_index: NodeIndex, drops_attempts: bool) {
         self.conditions(node_index).drops_attempts.set(drops_attempts);
+    }
+
+    /// Makes the servers refuse or accept the node's new connections, as at `maxclients`.
+    pub fn set_over_client_limit(&self, node_index: NodeIndex, is_over: bool) {
+        self.conditions(node_index).is_over_client_limit.set(is_over);
+    }
+
+    /// Stalls or resumes what the servers send on the node's subscribed connections.
+    pub fn set_messages_stalled(&self, node_index: NodeIndex, are_stalled: bool) {
+        let conditions = self.conditions(node_index);
+        conditions.are_messages_stalled.set(are_stalled);
+        conditions.stall_changed.notify_waiters();
+    }
+
+    /// Breaks the node's subscribed connections.
+    pub fn cut_subscriptions(&self, node_index: NodeIndex) {
+        self.cut(|connection| connection.node_index == node_index && self.is_listening(connection), 100);
+    }
+
+    fn is_listening(&self, connection: &Connection) -> bool {
+        self.peek_server_of(connection, |server| server.is_listening(connection.client))
     }
 
     /// Stops each connection of the node at the first write that `filter` selects. Its other connections go on.
@@ -500,6 +532,14 @@ impl Network {
         }
         let tasks = self.tasks.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let (client_end, server_end) = pipe();
+        if conditions.is_over_client_limit.get() {
+            write_all(&server_end.outgoing, b"-ERR max number of clients reached\r\n").await?;
+            tasks.spawn_local(async move {
+                server_end.incoming.read_available().await;
+                server_end.close();
+            });
+            return Ok(client_end);
+        }
         let has_moved = self.successor.borrow().as_ref().is_some_and(|next| next.nodes.contains(&node_index));
         let connect = |server: &mut Server| server.connect_node(node_index);
         let client = if has_moved { self.with_successor(connect) } else { self.with_server_at(server, connect) };
@@ -551,6 +591,10 @@ impl Network {
                 self.peek_server_of(&connection, |server| (server.take_output(client), server.has_client(client)));
             if !bytes.is_empty() {
                 self.delay(connection.node_index, connection.server).await;
+                let conditions = self.conditions(connection.node_index);
+                while conditions.are_messages_stalled.get() && self.is_listening(&connection) {
+                    conditions.stall_changed.notified().await;
+                }
                 if connection.is_cut.get() || write_all(&connection.server_end.outgoing, &bytes).await.is_err() {
                     break;
                 }

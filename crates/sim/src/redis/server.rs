@@ -162,6 +162,10 @@ pub struct Server {
     pub replicas: i64,
     /// Print every command and reply.
     pub is_tracing: bool,
+    /// The nodes that get no published messages, as when a cluster's bus loses them.
+    pub deaf_nodes: BTreeSet<usize>,
+    /// The nodes whose `SUBSCRIBE` is refused, as by a server that is full.
+    pub unsubscribable_nodes: BTreeSet<usize>,
     pub request_forms: RequestForms,
     pub index: ServerIndex,
     pub replication: Replication,
@@ -613,6 +617,9 @@ impl Server {
             (b"AUTH", _) => Reply::ok(),
             (b"RESET", []) => self.reset_client(client)?,
             (b"CLIENT", [arg, rest @ ..]) => return self.client_command(client, arg, rest),
+            (b"SUBSCRIBE", _) if state.node_index.is_some_and(|node| self.unsubscribable_nodes.contains(&node)) => {
+                Reply::Error("OOM command not allowed when used memory > 'maxmemory'.".into())
+            }
             (b"SUBSCRIBE", channels) => {
                 for channel in channels {
                     state.channels.insert(channel.to_vec());
@@ -1010,6 +1017,9 @@ impl Server {
         let mut receivers = 0;
         for client in self.clients.values_mut().filter(|client| client.channels.contains(channel)) {
             receivers += 1;
+            if client.node_index.is_some_and(|node| self.deaf_nodes.contains(&node)) {
+                continue;
+            }
             // A publisher that is also subscribed gets the message before the reply to its current command.
             frame::write_push_header(client.resp, 3, &mut client.output);
             frame::bulk("message", &mut client.output);

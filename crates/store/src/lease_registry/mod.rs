@@ -18,7 +18,7 @@ use crate::recovery::HighestNumbers;
 use crate::roster_database::RosterDatabase;
 use lockgate_core::domain::{Db, FastSet, Fence, LockKey, MonotonicTime};
 use lockgate_core::recovery::{
-    KeyState, KnownLock, Ledger, LedgerUsage, Origin, PermitSource, Record, RecordRules, Release, UNNUMBERED,
+    GrantStop, KeyState, KnownLock, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED,
 };
 use lockgate_core::value::LockValue;
 use lockgate_upstream::call::CallError;
@@ -151,10 +151,10 @@ impl LeaseRegistry {
         &self.copies
     }
 
-    /// For how many more ms a restart guard stops new `LOCK.*` holds of `key`.
+    /// Why no new `LOCK.*` hold of `key` is granted at present.
     #[inline]
-    pub fn guard_left_ms(&self, key: &LockKey) -> Option<u64> {
-        self.grant_gate()?.guard_left_ms(key)
+    pub fn grant_stop(&self, key: &LockKey) -> Option<GrantStop> {
+        self.grant_gate()?.grant_stop(key)
     }
 
     /// Acts as an operator who ends each restart guard as soon as it begins.
@@ -163,12 +163,11 @@ impl LeaseRegistry {
         self.grant_gate().inspect(|gate| gate.ends_guards_at_once.store(true, Ordering::Relaxed));
     }
 
-    /// Whether a restart guard covers `key`, or may be about to.
+    /// Whether a [`GrantStop`] covers `key`, or a restart guard may be about to.
     #[inline]
     pub fn may_be_guarded(&self, key: &LockKey) -> bool {
         // In this order, because the guard is there before the decision ends.
-        self.grant_gate().is_some_and(|gate| gate.is_guard_undecided(key.lock_name()))
-            || self.guard_left_ms(key).is_some()
+        self.grant_gate().is_some_and(|gate| gate.is_guard_undecided(key.lock_name())) || self.grant_stop(key).is_some()
     }
 
     pub(crate) fn is_set_lock(&self, key: &LockKey) -> bool {
@@ -281,7 +280,7 @@ impl LeaseRegistry {
         }
         drop(ledger);
         if self.roster_db.on_lock(key.db) {
-            self.grant_gate().inspect(|gate| gate.update(PermitSource::on_new_peer));
+            self.grant_gate().inspect(|gate| gate.update(|state| state.on_new_peer(None)));
         }
         epoch.request_read_if_moved(key.lock_name());
         self.request_lease_count();

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::ledger_time::ledger_time;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::recovery::{LeaseStep, OpenPermit, Permit, PermitSource};
+use lockgate_core::recovery::{GrantStop, LeaseStep, OpenPermit, Permit, PermitSource};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::ordered_watch as watch;
 
@@ -27,7 +27,7 @@ pub struct GrantGate<S: ?Sized = dyn PermitSource> {
     /// This field and the next three are derived from `state`, so that most lock calls need not take the mutex.
     open_until: AtomicU64,
     open_steps: AtomicU64,
-    may_have_guard: AtomicBool,
+    may_have_stop: AtomicBool,
     bound_ms: AtomicU64,
     /// For the simulations that check what a recovery does when an operator has ended the guard.
     #[cfg(feature = "testing")]
@@ -40,14 +40,14 @@ pub struct GrantGate<S: ?Sized = dyn PermitSource> {
 
 impl<S> GrantGate<S> {
     pub(crate) fn new(state: S, is_cluster: bool, origin: Instant) -> Self {
-        let (used_steps, open_until, open_steps, may_have_guard, changed, update_requests) = Default::default();
+        let (used_steps, open_until, open_steps, may_have_stop, changed, update_requests) = Default::default();
         GrantGate {
             origin,
             is_cluster,
             used_steps,
             open_until,
             open_steps,
-            may_have_guard,
+            may_have_stop,
             bound_ms: AtomicU64::new(0),
             #[cfg(feature = "testing")]
             ends_guards_at_once: AtomicBool::new(false),
@@ -93,7 +93,9 @@ impl<S: PermitSource + ?Sized> GrantGate<S> {
     pub fn request_permit_in(&self, mut slots: impl Iterator<Item = u16>, lease_ms: u64) -> bool {
         let step = LeaseStep::of(lease_ms);
         self.request_open_permit(step)
-            || slots.all(|slot| self.state.lock().permit(slot, step, self.now()) != Permit::None)
+            || slots.all(|slot| {
+                matches!(self.state.lock().permit(slot, step, self.now()), Permit::Full | Permit::Stopped(_))
+            })
     }
 
     #[inline]
@@ -105,21 +107,18 @@ impl<S: PermitSource + ?Sized> GrantGate<S> {
             && self.open_steps.load(Ordering::SeqCst) & step.bit() != 0
     }
 
-    /// For how many more ms a restart guard stops new `LOCK.*` holds of `key`.
     #[inline]
-    pub fn guard_left_ms(&self, key: &LockKey) -> Option<u64> {
-        if !self.may_have_guard.load(Ordering::Acquire) {
+    pub fn grant_stop(&self, key: &LockKey) -> Option<GrantStop> {
+        if !self.may_have_stop.load(Ordering::Acquire) {
             return None;
         }
-        let now = self.now();
-        let until = self.state.lock().guard_end_in(self.slot_of(key.lock_name()), now)?;
-        Some(until.micros_since(now).div_ceil(1000))
+        self.state.lock().grant_stop_in(self.slot_of(key.lock_name()), self.now())
     }
 
     /// Whether a recovery may have missed a lease of `key`, and it is not yet known whether a guard follows.
     #[inline]
     pub fn is_guard_undecided(&self, key: &[u8]) -> bool {
-        self.may_have_guard.load(Ordering::Acquire) && self.state.lock().undecided_slots().contains(self.slot_of(key))
+        self.may_have_stop.load(Ordering::Acquire) && self.state.lock().undecided_slots().contains(self.slot_of(key))
     }
 
     pub async fn wait_for_guard_decision(&self, key: &[u8]) {
@@ -151,8 +150,8 @@ impl<S: PermitSource + ?Sized> GrantGate<S> {
         // `change` has lowered the bound, and meanwhile a worker has acknowledged a lease under the former permit. The bound must be back
         // before the next plan.
         state.record_leases(self.used_steps.swap(0, Ordering::SeqCst), self.now());
-        let may_have_guard = state.has_guard(now) || !state.undecided_slots().is_empty();
-        self.may_have_guard.store(may_have_guard, Ordering::Release);
+        let may_have_stop = state.has_grant_stop(now) || !state.undecided_slots().is_empty();
+        self.may_have_stop.store(may_have_stop, Ordering::Release);
         self.bound_ms.store(state.bound_ms(), Ordering::Relaxed);
         drop(state);
         self.changed.notify_waiters();

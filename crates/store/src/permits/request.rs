@@ -1,8 +1,8 @@
 //! A `LOCK.*` lease is acknowledged only when the other nodes would miss it in a recovery: they have a copy of it, or know a bound that
-//! covers it. A new hold is acknowledged only outside a restart guard.
+//! covers it. A new hold is acknowledged only where grants are not stopped.
 
 use lockgate_core::domain::LockKey;
-use lockgate_core::recovery::{Permit, SHORT_LEASE_MAX_MS};
+use lockgate_core::recovery::{EVICTION_ADVICE, GrantStop, Permit, SHORT_LEASE_MAX_MS};
 
 use super::gate::{GrantGate, NO_PERMIT_REASON, PERMIT_TIMEOUT};
 use crate::lease_registry::LeaseRegistry;
@@ -15,8 +15,19 @@ pub enum NoPermit {
         .left_ms.div_ceil(1000)
     )]
     RestartGuard { left_ms: u64 },
+    #[error("the master evicts keys, which would give a lock a second holder; {EVICTION_ADVICE}")]
+    Eviction,
     #[error("{}", NO_PERMIT_REASON)]
     NoGrantor,
+}
+
+impl From<GrantStop> for NoPermit {
+    fn from(stop: GrantStop) -> NoPermit {
+        match stop {
+            GrantStop::RestartGuard { left_ms } => NoPermit::RestartGuard { left_ms },
+            GrantStop::Eviction => NoPermit::Eviction,
+        }
+    }
 }
 
 pub struct PermitRequest<'a> {
@@ -62,11 +73,10 @@ impl<'a> PermitRequest<'a> {
         loop {
             let changed = gate.changed.notified();
             match gate.request_permit(key, lease_ms) {
-                Permit::Guarded(until) if is_grant => {
-                    return Err(NoPermit::RestartGuard { left_ms: until.micros_since(gate.now()).div_ceil(1000) });
-                }
-                Permit::Full | Permit::Guarded(_) => return Ok(()),
-                Permit::None => gate.update_requests.send_replace(()),
+                Permit::Full => return Ok(()),
+                Permit::Stopped(_) | Permit::Extensions if !is_grant => return Ok(()),
+                Permit::Stopped(stop) => return Err(stop.into()),
+                Permit::Extensions | Permit::None => gate.update_requests.send_replace(()),
             }
             changed.await;
         }

@@ -7,7 +7,6 @@ use lockgate_upstream::call::CallError;
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
 use crate::group::{Conflict, parse_holds};
-use crate::import::ImportOutcome;
 use crate::reply::Reply::{self, Integer, Text};
 use crate::reply::parse_time_us;
 use crate::transition::*;
@@ -225,12 +224,12 @@ pub fn parse_holder(reply: &Reply) -> Result<Option<HeldLock>> {
     }
 }
 
-/// Parses the reply of `lua/import.lua`.
-pub fn parse_import_outcome(reply: &Reply) -> Result<ImportOutcome> {
+/// Parses the reply of `lua/import.lua`. `None` if the key is taken.
+pub fn parse_imported_fence(reply: &Reply) -> Result<Option<Fence>> {
     const TOO_FAR_AHEAD: &str = "ERR the fence is too far ahead of the upstream's clock; omit it to get a new one";
     match reply.as_integer()? {
-        fence @ 0.. => Ok(ImportOutcome::Written(Fence(fence.unsigned_abs()))),
-        -1 => Ok(ImportOutcome::KeyExists),
+        fence @ 0.. => Ok(Some(Fence(fence.unsigned_abs()))),
+        -1 => Ok(None),
         -2 => Err(StoreError::from_error_line(TOO_FAR_AHEAD)),
         _ => Err(unexpected_reply()),
     }

@@ -116,7 +116,7 @@ impl<'a> LockStore<'a> for &'a ScriptedStore<'_> {
         let encode = |conditions: SendConditions| {
             conditions.ensure_not_abandoned(self.caller, first)?;
             // A guard can begin while the call waits for a recovery, and this script knows no guards. Its keys share a slot.
-            is_guarded = leases.guard_left_ms(first).is_some();
+            is_guarded = leases.grant_stop(first).is_some();
             if is_guarded {
                 return Err(CallError::Unavailable("a restart guard has begun".into()).into());
             }

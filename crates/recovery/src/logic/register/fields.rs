@@ -7,6 +7,7 @@ use lockgate_core::recovery::{SlotPlacements, SlotSet};
 use crate::logic::{Roster, RosterEdit};
 
 const GRANTOR_FIELD_PREFIX: &str = "grantor:";
+const MARKER_FIELD_PREFIX: &str = "missed:";
 /// Says that a grantor has decided what the master may have lost, and lists the slots for which that holds.
 const RECONCILED_FIELD: &str = "strict";
 /// Deleting this field ends all guards.
@@ -60,6 +61,17 @@ pub(super) struct StoredGuard {
     pub node_hash: u64,
 }
 
+/// See [`markers`](super::markers).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Marker {
+    /// That of the register in which it was written. Unlike the other fields, a marker counts under later tags too.
+    pub tag: String,
+    /// When the missing node's leases have ended, by the master's clock. It differs for each of its registrations.
+    pub until_unix_ms: u64,
+    /// The master's slots at that time.
+    pub places: SlotPlacements,
+}
+
 pub(super) type StoredGuards = BTreeMap<u64, StoredGuard>;
 
 /// Each value begins with a tag for the master's data. A value with another tag is from before a failover, and counts as absent.
@@ -70,6 +82,17 @@ pub(super) struct Register {
 }
 
 impl Grantor {
+    /// A node that is known only by the bound in its heartbeats.
+    pub fn announced(bound_ms: u64) -> Grantor {
+        Grantor {
+            status: GrantorStatus::Admitted,
+            refreshed_unix_ms: 0,
+            bound_ms,
+            lease_max_ms: 0,
+            host: String::new(),
+        }
+    }
+
     pub fn longest_lease_ms(&self) -> u64 {
         self.lease_max_ms.max(self.bound_ms)
     }
@@ -122,9 +145,10 @@ pub fn has_active_grantor(roster: &Roster) -> bool {
 
 /// The names of the fields that make up the register in `roster`, whatever their tags.
 pub fn register_fields(roster: &Roster) -> Vec<String> {
-    let grantors = roster.fields_by_node(GRANTOR_FIELD_PREFIX).map(|(node, _)| format!("{GRANTOR_FIELD_PREFIX}{node}"));
+    let fields_of =
+        |prefix: &'static str| roster.fields_by_node(prefix).map(move |(node, _)| format!("{prefix}{node}"));
     let others = [RECONCILED_FIELD, GUARD_FIELD].into_iter().filter(|field| roster.field(field).is_some());
-    grantors.chain(others.map(str::to_owned)).collect()
+    fields_of(GRANTOR_FIELD_PREFIX).chain(fields_of(MARKER_FIELD_PREFIX)).chain(others.map(str::to_owned)).collect()
 }
 
 /// Whether a node has reconciled this register of a cluster's master in `epoch`.
@@ -192,6 +216,25 @@ impl Register {
 
     pub fn guards(&self) -> StoredGuards {
         self.roster.field(GUARD_FIELD).and_then(|value| self.current(value)).map(parse_guards).unwrap_or_default()
+    }
+
+    /// The markers by node. A damaged one is `None`.
+    pub fn markers(&self) -> impl Iterator<Item = (&str, Option<Marker>)> {
+        let parse = |value| {
+            let (tag, rest) = split_tag(value)?;
+            let (until, places) = rest.split_once(' ')?;
+            Some(Marker {
+                tag: tag.to_owned(),
+                until_unix_ms: until.parse().ok()?,
+                places: SlotPlacements::parse(places),
+            })
+        };
+        self.roster.fields_by_node(MARKER_FIELD_PREFIX).map(move |(node, value)| (node, parse(value)))
+    }
+
+    pub fn set_marker(&self, node: &str, marker: Option<Marker>) -> RosterEdit {
+        let encode = |Marker { tag, until_unix_ms, places }| format!("{tag} {until_unix_ms} {places}");
+        self.roster.edit(&format!("{MARKER_FIELD_PREFIX}{node}"), marker.map(encode).unwrap_or_default())
     }
 
     pub fn set_grantor(&self, node: &str, grantor: Option<&Grantor>) -> RosterEdit {

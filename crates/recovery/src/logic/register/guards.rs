@@ -1,7 +1,7 @@
 //! Restart guards. Each stands for leases that may be unknown to all running nodes, and lists the slots that may have lost them.
 //!
-//! A guard begins without slots when a grantor disappears. Each recovery during its time adds the recovered slots, and nothing new is
-//! granted in those. Every node and every master has all guards, so a guard outlasts a further failover and follows a slot that moves.
+//! A guard begins without slots when a grantor disappears. Each recovery during its time adds the recovered slots, unless a
+//! [marker](super::markers) vouches for them, and nothing new is granted in those. Every node and every master has all guards, so a guard outlasts a further failover and follows a slot that moves.
 //! A node that returns ends the guards that stand for its own leases.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +61,7 @@ impl MasterClock {
     }
 }
 
-fn hash_of(node: &str) -> u64 {
+pub(super) fn hash_of(node: &str) -> u64 {
     stable_hash(&[node.as_bytes()]).max(1)
 }
 
@@ -109,9 +109,9 @@ impl Guards {
         self.by_id.values_mut().for_each(|guard| guard.slots.extend_from(slots));
     }
 
-    /// Like [`Self::extend_to`], for the guards with these IDs.
-    pub fn extend_some_to(&mut self, ids: &[u64], slots: &SlotSet) {
-        self.by_id.iter_mut().filter(|(id, _)| ids.contains(id)).for_each(|(_, guard)| guard.slots.extend_from(slots));
+    /// Like [`Self::extend_to`], for one guard.
+    pub fn extend_one_to(&mut self, id: u64, slots: &SlotSet) {
+        self.by_id.entry(id).and_modify(|guard| guard.slots.extend_from(slots));
     }
 
     pub fn ids(&self) -> Vec<u64> {

@@ -53,8 +53,10 @@ impl GrantorState {
                 missing.push(MissingLeases { node: (!is_stale).then_some(name), until });
             }
         }
-        let has_followed = self.registrations.values().any(|known| known.slots.overlaps(&recovery.slots));
-        let earlier_guards = if has_followed { self.guards.ids() } else { Vec::new() };
+        let followed = || self.registrations.values().filter(|known| known.slots.overlaps(&recovery.slots));
+        let earlier_guards = if followed().next().is_some() { self.guards.ids() } else { Vec::new() };
+        let markers =
+            followed().filter(|_| !recovery.is_for_moved_slots).flat_map(|known| known.markers.clone()).collect();
         // This recovery takes its slots from the earlier ones, so a master that keeps failing does not grow the list.
         for earlier in self.unreconciled.iter_mut().filter(|earlier| earlier.slots.overlaps(&recovery.slots)) {
             // Under `failover.strict`, a guard has its full length when it begins.
@@ -100,6 +102,7 @@ impl GrantorState {
             completed_at,
             present_nodes,
             earlier_guards,
+            markers,
             expected,
             missing,
         });
@@ -116,6 +119,9 @@ impl GrantorState {
                 registration.known_grantors().filter(|(name, _)| is_relevant(name) && self.answers_for(name));
             known.extend(grantors.map(|(name, grantor)| (name, grantor, registration.in_touch_at(self.is_strict))));
         }
+        known.extend(
+            self.announced.iter().map(|(name, (bound_ms, at))| (name.clone(), Grantor::announced(*bound_ms), *at)),
+        );
         for earlier in self.unreconciled.iter().filter(|earlier| earlier.slots.overlaps(&recovery.slots)) {
             let unlisted = earlier.expected.iter().filter(|(name, _)| known.iter().all(|(known, ..)| known != *name));
             let unlisted: Vec<_> =

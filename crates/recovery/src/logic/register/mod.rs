@@ -7,6 +7,7 @@
 mod bound;
 mod fields;
 mod guards;
+mod markers;
 mod missing;
 mod plan;
 mod planner;

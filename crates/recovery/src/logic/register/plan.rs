@@ -50,6 +50,8 @@ pub struct MasterFacts {
     pub is_confirmed: bool,
     /// Some slots of the cluster still await a recovery.
     pub may_have_lost_keys: bool,
+    /// It evicts keys, so nothing new is granted on it.
+    pub is_evicting: bool,
     /// The master's present epoch began at least `age_when_seen_ms` before this time.
     pub seen_at: MonotonicTime,
     pub age_when_seen_ms: u64,

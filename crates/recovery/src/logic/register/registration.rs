@@ -1,11 +1,12 @@
 //! Tracks one master's register through one epoch: who is listed, and for how long each entry has been unchanged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::recovery::{SlotPlacements, SlotSet};
 
 use super::fields::{Grantor, GrantorStatus, Register};
+use super::markers::KnownMarker;
 use crate::logic::RoundTrip;
 
 /// A gap between two reads counts as at most this fraction of `failover.grace`, so that a master's stall makes no node look silent.
@@ -42,12 +43,20 @@ pub(super) struct Registration {
     pub written_ms: u64,
     /// The bound that the other nodes have seen. `None` until they have read this node's entry, and stored their own guards.
     pub seen_ms: Option<u64>,
-    /// The bound that every listed node knows, or that it would assume. Unlike `seen_ms`, it stays when a node joins, because that reads it.
+    /// The bound that every listed node knows, or that it would assume. Unlike `seen_ms`, it stays after a recovery.
     pub settled_ms: u64,
-    /// Rises whenever the other nodes have to be asked again.
+    /// The IDs of the peers that have been asked to read this node's entry since all of them last had to.
+    pub asked_peers: BTreeSet<String>,
+    /// A peer has arrived that is not among them.
+    pub has_new_peer: bool,
+    /// Rises whenever a peer has to be asked again.
     pub seen_version: u64,
     /// The master cannot keep a register, and this node grants without one.
     pub is_exempt: bool,
+    /// The master's slots if it evicts keys, and otherwise none.
+    pub evicting_slots: SlotSet,
+    /// Those of the latest reading.
+    pub markers: Vec<KnownMarker>,
     /// When the request for the latest reading was sent.
     pub read_at: MonotonicTime,
     /// The master's slots that wait for a round, as of that reading.
@@ -118,8 +127,16 @@ impl Registration {
         self.joined.is_some()
     }
 
+    /// Makes leases wait until all peers have read this node's entry again.
     pub fn forget_seen(&mut self) {
+        self.asked_peers.clear();
         (self.seen_ms, self.seen_version) = (None, self.seen_version + 1);
+    }
+
+    /// Makes grants wait until `peer` has read this node's entry.
+    pub fn expect_reader(&mut self, peer: &str) {
+        self.asked_peers.remove(peer);
+        (self.has_new_peer, self.seen_version) = (true, self.seen_version + 1);
     }
 
     /// Ends the permit until an update that is planned after `now` has succeeded.
@@ -133,7 +150,12 @@ impl Registration {
 
     /// Whether a lease that needs `bound_ms` may be acknowledged in its slots.
     pub fn permits(&self, bound_ms: u64, now: MonotonicTime) -> bool {
-        self.is_exempt || (now < self.valid_until && self.seen_ms >= Some(bound_ms))
+        self.is_exempt || (self.permits_extension(bound_ms, now) && !self.has_new_peer)
+    }
+
+    /// Like [`Self::permits`], for a hold that exists. A new peer does not hold that up, or each restart would cost short leases.
+    pub fn permits_extension(&self, bound_ms: u64, now: MonotonicTime) -> bool {
+        now < self.valid_until && self.seen_ms >= Some(bound_ms)
     }
 
     pub fn has_been_reconciled(&self) -> bool {

@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::recovery::{LeaseStep, OpenPermit, Permit, PermitSource, SHORT_LEASE_MAX_MS, SLOT_COUNT, SlotSet};
+use lockgate_core::recovery::{
+    GrantStop, LeaseStep, OpenPermit, Permit, PermitSource, SHORT_LEASE_MAX_MS, SLOT_COUNT, SlotSet,
+};
 
 use super::bound::RecentLeases;
 use super::fields::{GrantorStatus, Register};
 use super::guards::{GuardStatus, Guards};
+use super::markers::known_markers;
 use super::plan::{GrantorNode, MasterFacts, Plan};
 use super::registration::{ObservedGrantor, Registration};
 use super::unreconciled::UnreconciledRecovery;
@@ -26,10 +29,12 @@ const PATIENCE_GRACES: u64 = 3;
 pub struct RegistrationId(u64);
 
 /// An entry of this node that the other nodes have yet to see.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unseen {
     bound_ms: u64,
     version: u64,
+    /// The IDs of the peers that need not be asked. One of them may have just been killed, and would not answer.
+    pub asked_peers: BTreeSet<String>,
 }
 
 #[derive(Debug, Default)]
@@ -46,6 +51,8 @@ pub struct GrantorState {
     pub(super) guards: Guards,
     /// Those of the known grantors that this node has seen alive.
     met_nodes: BTreeSet<String>,
+    /// The bounds in the peers' heartbeats that this node has yet to read in the registers, and when it last heard each.
+    pub(super) announced: BTreeMap<String, (u64, MonotonicTime)>,
     recent: RecentLeases,
     /// Under `failover.strict`: the longest lease that this node can have, also if `max_ttl` was lowered or it has taken over those of
     /// another node, and when that would end.
@@ -104,9 +111,9 @@ impl GrantorState {
 
     /// Records that this node has left the epoch. The registration keeps the grantors until their slots are reconciled elsewhere.
     pub fn unregister(&mut self, id: RegistrationId) {
-        self.registrations
-            .entry(id)
-            .and_modify(|known| (known.epoch, known.register, known.is_exempt) = Default::default());
+        self.registrations.entry(id).and_modify(|known| {
+            (known.epoch, known.register, known.is_exempt, known.evicting_slots) = Default::default();
+        });
     }
 
     pub(super) fn is_informed(&self, slots: &SlotSet, node: &impl GrantorNode) -> bool {
@@ -156,30 +163,34 @@ impl GrantorState {
     }
 
     /// Whether this node keeps its entries fresh. By default, one that grants nothing need not.
-    pub(super) fn is_active(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         self.is_strict
             || !self.recent.is_empty()
             || !self.undecided_slots.is_empty()
             || !self.guards.of_node(&self.name).0.is_empty()
     }
 
-    /// Whether the register has to be read at each interval, because a node has leases that a guard would have to cover.
+    /// Whether the register has to be read at each interval, because a node has leases that a guard would have to cover, or grants
+    /// wait for a change of the master.
     pub fn is_watched(&self, id: RegistrationId) -> bool {
         let registration = &self.registrations[&id];
         self.is_active()
             || !self.guards.is_empty()
             || registration.register.is_none()
+            || !registration.evicting_slots.is_empty()
             || registration.known_grantors().any(|(_, grantor)| grantor.bound_ms > 0)
     }
 
     /// What the other nodes have to be asked to read, if anything.
     pub fn unseen(&self, id: RegistrationId, now: MonotonicTime) -> Option<Unseen> {
         let known = &self.registrations[&id];
-        let is_due = self.is_active() && now < known.valid_until && known.seen_ms < Some(known.written_ms);
-        is_due.then_some(Unseen { bound_ms: known.written_ms, version: known.seen_version })
+        let is_unseen = known.seen_ms < Some(known.written_ms);
+        let is_due = self.is_active() && now < known.valid_until && (is_unseen || known.has_new_peer);
+        let asked_peers = || if is_unseen { BTreeSet::new() } else { known.asked_peers.clone() };
+        is_due.then(|| Unseen { bound_ms: known.written_ms, version: known.seen_version, asked_peers: asked_peers() })
     }
 
-    /// Records that the nodes which were asked have read `unseen`, or have had the time to. `readers` are those that have answered. Returns
+    /// Records that the peers in `unseen` have read it, or have had the time to. `readers` are those that have answered. Returns
     /// `false` if `failover.strict` has to wait for another one.
     pub fn on_seen(&mut self, id: RegistrationId, unseen: Unseen, readers: &[String], node: &impl GrantorNode) -> bool {
         let known = self.registrations.get_mut(&id).expect("a registration stays while its epoch is open");
@@ -198,6 +209,7 @@ impl GrantorState {
         if known.seen_version == unseen.version {
             known.seen_ms = Some(unseen.bound_ms.min(known.written_ms));
             known.settled_ms = unseen.bound_ms.min(known.written_ms);
+            (known.asked_peers, known.has_new_peer) = (unseen.asked_peers, false);
             // The next reading has the guards that the readers have stored. If a node was silent, it shows that the master was not.
             known.require_refresh(node.now());
         }
@@ -220,10 +232,22 @@ impl GrantorState {
         }
     }
 
+    pub fn set_evicting(&mut self, id: RegistrationId, master: &MasterFacts) {
+        let slots = if master.is_evicting { master.slots.clone() } else { SlotSet::default() };
+        self.registrations.entry(id).and_modify(|known| known.evicting_slots = slots);
+    }
+
     /// Whether this node begins a guard if it misses `node`. By default it does not for one that had ended before it came, such as the
     /// earlier run of a single node.
     pub(super) fn answers_for(&self, node: &str) -> bool {
         self.is_strict || self.met_nodes.contains(node)
+    }
+
+    /// An announcement says nothing that a later reading of all registers lacks. A recovery has used it by then.
+    fn forget_read_announcements(&mut self) {
+        let mut announced = std::mem::take(&mut self.announced);
+        announced.retain(|_, (_, heard_at)| !self.holds_on_all_masters(|known| known.read_at > *heard_at));
+        self.announced = announced;
     }
 
     fn update_met_nodes(&mut self, id: RegistrationId, node: &impl GrantorNode) {
@@ -292,6 +316,7 @@ impl GrantorState {
         }
         self.read(id, (register, trip), master);
         self.update_met_nodes(id, node);
+        self.forget_read_announcements();
         self.end_own_guards(node.now());
         self.mark_guards_decided(id, node.now());
     }
@@ -312,12 +337,14 @@ impl GrantorState {
         let valid_until = plan.made_at.plus_ms(self.validity_ms());
         self.guards.merge(plan.guards);
         let earlier = self.registrations.values().filter(|known| known.slots.overlaps(&master.slots));
+        let has_new_peer = earlier.clone().any(|known| known.has_new_peer);
         let inherited =
             earlier.map(|known| (known.seen_ms, known.settled_ms)).reduce(|a, b| (a.0.min(b.0), a.1.min(b.1)));
         let registration = self.registrations.get_mut(&id).expect("a registration stays while its epoch is open");
         // The other nodes bring what they have seen from the earlier register.
         if registration.refreshed_at.replace(plan.made_at).is_none() {
             (registration.seen_ms, registration.settled_ms) = inherited.unwrap_or_default();
+            registration.has_new_peer = has_new_peer;
         }
         if plan.bound_ms > registration.written_ms {
             registration.others.values_mut().for_each(|other| other.refresh_count = 0);
@@ -374,6 +401,7 @@ impl GrantorState {
             (registration.written_ms, registration.settled_ms) = (0, 0);
         }
         registration.closed_slots = master.closed_slots.clone();
+        registration.markers = known_markers(&register, master);
         registration.read((register, slot), trip, &self.name, self.grace_ms);
     }
 
@@ -403,13 +431,25 @@ impl GrantorState {
         of_slot.any(|known| known.is_exempt || has_read(known)) && !self.unreconciled.iter().any(owes_guards)
     }
 
-    /// Whether this node has read a bound of at least `bound_ms` for `node` on every master that can keep a register.
-    pub fn knows_bound(&self, node: &str, bound_ms: u64) -> bool {
-        let has_read = |known: &Registration| {
-            known.is_exempt || known.others.get(node).is_some_and(|other| other.grantor.bound_ms >= bound_ms)
+    /// Records the bound that `node` has announced by `heard_at`. Returns whether the registers have to be read for it. Until then it
+    /// stands for that node's entries, because this node may get no connection.
+    pub fn on_announced_bound(&mut self, node: &str, bound_ms: u64, heard_at: MonotonicTime) -> bool {
+        let has_bound =
+            |known: &Registration| known.others.get(node).is_some_and(|other| other.grantor.bound_ms >= bound_ms);
+        let is_unread =
+            bound_ms > 0 && !self.holds_on_all_masters(|known| has_bound(known) || known.read_at > heard_at);
+        match is_unread && !self.is_strict {
+            true => self.announced.insert(node.to_owned(), (bound_ms, heard_at)),
+            false => self.announced.remove(node),
         };
-        let mut open = self.registrations.values().filter(|known| !known.epoch.is_empty()).peekable();
-        open.peek().is_some() && open.all(has_read)
+        is_unread
+    }
+
+    /// Whether `is_met` by the registration with every master that can keep a register, and by those that await a recovery.
+    fn holds_on_all_masters(&self, is_met: impl Fn(&Registration) -> bool) -> bool {
+        let mut used =
+            self.registrations.values().filter(|known| !known.epoch.is_empty() || !known.slots.is_empty()).peekable();
+        used.peek().is_some() && used.all(|known| known.is_exempt || is_met(known))
     }
 
     pub fn has_register(&self) -> bool {
@@ -429,8 +469,13 @@ impl PermitSource for GrantorState {
         self.recent.record(steps, now);
     }
 
-    fn on_new_peer(&mut self) {
-        self.registrations.values_mut().for_each(Registration::forget_seen);
+    fn on_new_peer(&mut self, peer: Option<&str>) {
+        for known in self.registrations.values_mut() {
+            match peer {
+                Some(peer) => known.expect_reader(peer),
+                None => known.forget_seen(),
+            }
+        }
     }
 
     fn end_guards(&mut self) -> usize {
@@ -446,17 +491,21 @@ impl PermitSource for GrantorState {
         let mut of_slot = self.registrations.values().filter(|known| known.slots.contains(slot));
         let is_exempt = of_slot.clone().any(|known| known.is_exempt);
         let is_undecided = self.unreconciled.iter().any(|unreconciled| unreconciled.slots.contains(slot));
-        if !of_slot.any(|known| known.permits(bound_ms, now)) || (is_undecided && !is_exempt) {
-            return Permit::None;
+        match () {
+            () if is_undecided && !is_exempt => Permit::None,
+            () if of_slot.clone().any(|known| known.permits(bound_ms, now)) => {
+                self.grant_stop_in(slot, now).map_or(Permit::Full, Permit::Stopped)
+            }
+            () if of_slot.any(|known| known.permits_extension(bound_ms, now)) => Permit::Extensions,
+            () => Permit::None,
         }
-        self.guards.end_in(slot, now).map_or(Permit::Full, Permit::Guarded)
     }
 
     fn open_permit(&self, now: MonotonicTime) -> OpenPermit {
         let is_used = |known: &Registration| known.is_valid(now) && !known.slots.is_empty();
         let used = || self.registrations.values().filter(|known| is_used(known));
         let is_decided = self.unreconciled.is_empty() || used().all(|known| known.is_exempt);
-        if !is_decided || self.guards.status(now).is_some() || !self.has_all_slots(is_used) {
+        if !is_decided || self.has_grant_stop(now) || !self.has_all_slots(is_used) {
             return OpenPermit::default();
         }
         let is_permitted =
@@ -472,11 +521,15 @@ impl PermitSource for GrantorState {
         &self.undecided_slots
     }
 
-    fn guard_end_in(&self, slot: u16, now: MonotonicTime) -> Option<MonotonicTime> {
-        self.guards.end_in(slot, now)
+    fn grant_stop_in(&self, slot: u16, now: MonotonicTime) -> Option<GrantStop> {
+        if self.registrations.values().any(|known| known.evicting_slots.contains(slot)) {
+            return Some(GrantStop::Eviction);
+        }
+        let until = self.guards.end_in(slot, now)?;
+        Some(GrantStop::RestartGuard { left_ms: until.micros_since(now).div_ceil(1000) })
     }
 
-    fn has_guard(&self, now: MonotonicTime) -> bool {
-        self.guards.status(now).is_some()
+    fn has_grant_stop(&self, now: MonotonicTime) -> bool {
+        self.guards.status(now).is_some() || self.registrations.values().any(|known| !known.evicting_slots.is_empty())
     }
 }

@@ -241,7 +241,7 @@ fn a_guard_outlasts_a_second_failover_and_reaches_a_new_node() {
     deployment.run_for(TICK_MS);
     deployment.start("c", 1000);
     deployment.run_for(TICK_MS);
-    assert!(matches!(deployment.permit("c"), Permit::Guarded(_)));
+    assert!(matches!(deployment.permit("c"), Permit::Stopped(_)));
     assert_guard(deployment.wait_ms("c"), MAX_TTL_MS / 2 - 2 * TICK_MS);
 }
 
@@ -311,7 +311,7 @@ fn deleting_the_field_ends_a_guard_for_good_and_a_flush_does_not() {
     deployment.run_for(2 * GRACE_MS);
     deployment.fields.clear();
     deployment.run_for(TICK_MS);
-    assert!(matches!(deployment.permit("a"), Permit::Guarded(_)));
+    assert!(matches!(deployment.permit("a"), Permit::Stopped(_)));
     assert!(deployment.fields.remove(GUARD_FIELD.as_bytes()).is_some());
     deployment.run_for(TICK_MS);
     assert_eq!(["a", "b"].map(|name| deployment.permit(name)), [Permit::Full; 2]);

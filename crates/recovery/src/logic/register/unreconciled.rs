@@ -3,6 +3,7 @@
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::recovery::SlotSet;
 
+use super::markers::KnownMarker;
 use super::registration::Grantors;
 
 /// The leases of one node that a recovery has not restored.
@@ -23,6 +24,8 @@ pub(super) struct UnreconciledRecovery {
     pub present_nodes: Vec<String>,
     /// The guards that had begun before it. Empty if this node has not followed its slots, and so cannot tell.
     pub earlier_guards: Vec<u64>,
+    /// The markers of the earlier registers. Empty after a move, because a marker says nothing about keys that have moved.
+    pub markers: Vec<KnownMarker>,
     /// The grantors of the earlier registers, until this node has listed them in the new one.
     pub expected: Grantors,
     /// Until this node has stored guards for them.

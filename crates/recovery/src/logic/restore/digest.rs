@@ -3,7 +3,7 @@
 
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::hash::stable_key_hash;
-use lockgate_core::recovery::{Entry, Role};
+use lockgate_core::recovery::{Entry, Role, is_snapshot};
 
 /// The size of one encoded digest: the key's hash, and the number with the kind in its highest byte, both in little endian.
 pub const DIGEST_BYTES: usize = 16;
@@ -20,11 +20,13 @@ enum DigestKind {
     CountedHold,
     /// The key exists, and neither this state nor an earlier one is restored.
     Omitted,
+    /// A client has set a new lease of the key's hold under this number. It stands beside the digest of the key's state.
+    Extension,
 }
 
-const KINDS: [DigestKind; 6] = {
+const KINDS: [DigestKind; 7] = {
     use DigestKind::*;
-    [Ended, Lock, Unclaimed, SharedHold, CountedHold, Omitted]
+    [Ended, Lock, Unclaimed, SharedHold, CountedHold, Omitted, Extension]
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,6 +74,13 @@ impl Digest {
         }
     }
 
+    /// Tells a late node that the lease of `entry` is what its holder has asked for, and not what the master happened to have.
+    pub(super) fn of_extension(entry: &Entry) -> Option<Digest> {
+        let digest = Digest { key_hash: key_hash(entry), number: entry.extended_at, kind: DigestKind::Extension };
+        // One of several holders in a hash or sorted set does not speak for the others.
+        (entry.extended_at > entry.absent_at && !is_snapshot(entry.value())).then_some(digest)
+    }
+
     /// Says that the key of `entry` was a lock under its number.
     pub(super) fn of_lock(entry: &Entry) -> Digest {
         Digest { key_hash: key_hash(entry), number: entry.number, kind: DigestKind::Lock }
@@ -117,7 +126,18 @@ impl DigestSet {
         self.has_unclaimed
     }
 
+    /// The digests of a key's states.
     fn about(&self, key_hash: u64) -> impl Iterator<Item = &Digest> {
+        self.all_about(key_hash).filter(|digest| digest.kind != DigestKind::Extension)
+    }
+
+    /// Whether the holder has replaced the lease of `entry` through another node.
+    pub(super) fn is_extended_later(&self, entry: &Entry) -> bool {
+        self.all_about(key_hash(entry))
+            .any(|digest| digest.kind == DigestKind::Extension && digest.number > entry.number)
+    }
+
+    fn all_about(&self, key_hash: u64) -> impl Iterator<Item = &Digest> {
         let start = self.digests.partition_point(|digest| digest.key_hash < key_hash);
         self.digests[start..].iter().take_while(move |digest| digest.key_hash == key_hash)
     }

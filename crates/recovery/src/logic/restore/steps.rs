@@ -148,6 +148,11 @@ pub fn collect_digests(ledger: &Ledger, cutoffs: &Cutoffs, now: MonotonicTime, d
     }
 }
 
+/// Adds what a late node needs besides [`collect_digests`].
+pub fn collect_extensions(ledger: &Ledger, cutoffs: &Cutoffs, digests: &mut Vec<Digest>) {
+    digests.extend(ledger.entries().filter(|entry| is_above(entry, cutoffs)).filter_map(Digest::of_extension));
+}
+
 /// Adds a digest of each of this node's locks whose latest record is on a peer that may not know that the key is a lock.
 pub fn collect_unclaimed_locks(ledger: &Ledger, digests: &DigestSet, locks: &mut Vec<Digest>) {
     let entries = ledger.entries();
@@ -185,6 +190,11 @@ pub fn apply_digests(
             // A has a lock. B has shortened it, and that lease has run out. C has a still later state, which may be of the same hold.
             // So A must not treat the hold as released, and may have to tell C in a later round that the key is a lock.
             Rank::Ended(_) if entry.role == Role::Lock && may_be_continued() => {
+                ledger.expire(at, now);
+                Rank::Superseded
+            }
+            // A late node would otherwise give the hold this lease again.
+            Rank::Superseded if digests.is_extended_later(entry) => {
                 ledger.expire(at, now);
                 Rank::Superseded
             }

@@ -184,12 +184,12 @@ fn parse_max_hold_ms(text: &[u8]) -> Result<u64, ArgsError> {
     parse_safe_integer(text, 1).ok_or(ArgsError::Milliseconds { option: "MAXHOLD", min: 1 })
 }
 
-fn parse_permit_count(option: &'static str, text: &[u8]) -> Result<u64, ArgsError> {
+pub(super) fn parse_permit_count(option: &'static str, text: &[u8]) -> Result<u64, ArgsError> {
     let count = parse_safe_integer(text, 1).filter(|count| *count <= LIMIT_MAX.into());
     count.ok_or(ArgsError::OutOfRange { option, max: LIMIT_MAX.into() })
 }
 
-fn to_mode(is_shared: bool, limit: Option<u64>, permits: Option<u64>) -> Result<LockMode, ArgsError> {
+pub(super) fn to_mode(is_shared: bool, limit: Option<u64>, permits: Option<u64>) -> Result<LockMode, ArgsError> {
     match (is_shared, limit, permits) {
         (true, Some(_), _) => Err(ArgsError::SharedWithLimit),
         (_, None, Some(_)) => Err(ArgsError::PermitsWithoutLimit),

@@ -46,6 +46,8 @@ pub enum ArgsError {
         "ERR syntax error: ASYNC needs WAIT with a time above 0; a call that does not wait is answered at once without ASYNC"
     )]
     AsyncWithoutWait,
+    #[error("ERR LOCK.IMPORT needs TTL, except with PLAIN")]
+    ImportWithoutTtl,
     #[error("ERR SHARED and LIMIT exclude each other; use SHARED for any number of holders, or LIMIT")]
     SharedWithLimit,
     #[error("ERR PERMITS needs LIMIT, the number of permits that all holders have together")]

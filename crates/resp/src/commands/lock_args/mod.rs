@@ -29,6 +29,8 @@
 //! LOCK.SLOWLOG    GET [count] | RESET | LEN
 //! LOCK.CONFIG     GET glob… | SET name value… | SETALL name value…
 //! LOCK.DEADLOCKS  [COUNT n]
+//! LOCK.IMPORT key owner TTL ms [FENCE fence] [SINCE unix-ms] [PRIORITY level] [META text] [SHARED | LIMIT n [PERMITS k]]
+//! LOCK.IMPORT key value PLAIN [TTL ms]
 //! LOCK.FREEZES, LOCK.GRAPH, LOCK.STATS, LOCK.HEALTH, LOCK.NODES, LOCK.CLEANUP, LOCK.ENDGUARD, LOCK.HELP
 //! ```
 
@@ -36,6 +38,7 @@ mod acquire;
 mod error;
 mod force;
 mod freeze;
+mod import;
 mod multi_key;
 mod operator;
 mod values;
@@ -47,6 +50,7 @@ pub use acquire::{AcquireArgs, ExtendArgs, LockConnectionBinding, LockTransferAr
 pub use error::ArgsError;
 pub use force::ForceCondition;
 pub use freeze::FreezeArgs;
+pub use import::{ImportArgs, ImportedHold};
 pub use multi_key::AcquireAllArgs;
 pub use operator::{HistoryArgs, LockConfigArgs, LockListArgs, ProfileArgs, ProfileOrder, SlowLogArgs};
 
@@ -130,6 +134,7 @@ pub enum LockCommand {
     },
     Extend(ExtendArgs),
     Transfer(LockTransferArgs),
+    Import(Box<ImportArgs>),
     Info {
         key: Arc<[u8]>,
     },
@@ -214,6 +219,7 @@ impl LockCommand {
             }
             "lock.extend" | "lock.refresh" => LockCommand::Extend(ExtendArgs::parse(params)?),
             "lock.transfer" => LockCommand::Transfer(LockTransferArgs::parse(params)?),
+            "lock.import" => LockCommand::Import(Box::new(ImportArgs::parse(params)?)),
             "lock.info" => LockCommand::Info { key: key() },
             "lock.holders" => LockCommand::Holders {
                 key: key(),
@@ -297,7 +303,7 @@ impl LockCommand {
         }
     }
 
-    /// Whether the command can grant, extend, transfer or force-release a lock. An owner's own release does not count.
+    /// Whether the command can grant, extend, transfer, import or force-release a lock. An owner's own release does not count.
     #[inline]
     pub fn changes_holder_or_lease(&self) -> bool {
         matches!(
@@ -306,6 +312,7 @@ impl LockCommand {
                 | LockCommand::AcquireAll(_)
                 | LockCommand::Extend(_)
                 | LockCommand::Transfer(_)
+                | LockCommand::Import(_)
                 | LockCommand::Force { .. }
         )
     }
@@ -343,6 +350,7 @@ impl LockCommand {
         match self {
             LockCommand::Acquire(args) => slice::from_ref(&args.key),
             LockCommand::Transfer(args) => slice::from_ref(&args.key),
+            LockCommand::Import(args) => slice::from_ref(&args.key),
             LockCommand::Release { key, .. }
             | LockCommand::Extend(ExtendArgs { key, .. })
             | LockCommand::Info { key }
@@ -402,7 +410,9 @@ impl LockCommand {
             | LockCommand::Position { owner, .. }
             | LockCommand::Cancel { owner, .. }
             | LockCommand::Promote { owner, .. } => [Some(owner), None],
-            LockCommand::Info { .. }
+            // An imported hold was granted under the limits of another deployment.
+            LockCommand::Import(_)
+            | LockCommand::Info { .. }
             | LockCommand::Holders { .. }
             | LockCommand::Queue { .. }
             | LockCommand::History { .. }

@@ -4,6 +4,7 @@ use super::{
     KeyContent, Ownership, Sender, Spec, SpecError, encode_lock_value, format_call_field, is_lock, new_grant, ownership,
 };
 use lockgate_core::domain::{CallId, Fence, PriorityLevel};
+use lockgate_core::locks::Grant;
 use lockgate_core::value::LockValue;
 use lockgate_store::import::{ImportOutcome, ImportedLock};
 use lockgate_store::{HeldLock, HolderOutcome, TransferRequest, TransferredLock};
@@ -69,8 +70,8 @@ impl Spec {
                 (encode_lock_value(owner, fence, level, acquired_at_ms, &call, meta), Some(lease_ms), fence)
             }
         };
-        self.write(key, value, lease_ms.map(|ms| self.now_ms() + ms));
-        Ok(ImportOutcome::Written(Fence(fence)))
+        self.write(key, value.clone(), lease_ms.map(|ms| self.now_ms() + ms));
+        Ok(ImportOutcome::Written(Grant { fence: Fence(fence), value: value.into() }))
     }
 
     /// EXTEND can lengthen or shorten the lease. It marks a hold as a repeat.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use lockgate_core::recovery::SHORT_LEASE_MAX_MS;
 
-use super::holds::Hold;
+use super::holds::{Grantor, Hold, Witnesses};
 use super::nodes::NODES_MAX;
 use super::{Run, is_guarded};
 use crate::process::connection::Reply;
@@ -17,6 +17,10 @@ pub const CLIENT_COUNT: usize = 6;
 pub const KEEPER_COUNT: usize = 3;
 const RIVAL_TTL_MS: u64 = 2000;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
+/// What a client stores in a key after it has released the lock.
+pub const DATA_VALUE: &str = "cached-data";
+/// A late message can make a copy longer, but never by as much as the lease of an earlier call.
+const LEASE_TOLERANCE_US: u64 = 40_000_000;
 const COUNTED_LIMIT: usize = 2;
 /// A long lease that is abandoned blocks its key, so those keys change this often.
 const LONG_KEY_LIFETIME_US: u64 = 15_000_000;
@@ -33,11 +37,20 @@ struct Client {
     /// The keys of the last call. A client that asks for them again meets its own hold if a failover has brought that back.
     keys: Vec<String>,
     /// Those of the last call that was answered.
-    witnesses: [Option<u64>; NODES_MAX],
+    witnesses: Witnesses,
+    grantor: Grantor,
 }
 
 pub async fn run_client(run: Rc<Run>, id: usize, rng: Rng) {
-    let mut client = Client { run, id, rng, name_count: 0, keys: Vec::new(), witnesses: [None; NODES_MAX] };
+    let mut client = Client {
+        run,
+        id,
+        rng,
+        name_count: 0,
+        keys: Vec::new(),
+        witnesses: [None; NODES_MAX],
+        grantor: Grantor::default(),
+    };
     while !client.run.world.is_finished() {
         ms(client.rng.u64(1..400)).await;
         if id < CLIENT_COUNT { client.take_and_hold().await } else { client.keep_long_lease().await }
@@ -54,16 +67,20 @@ impl Client {
         format!("{}-token", self.owner())
     }
 
-    /// Returns `None` for an error or no reply.
+    /// Returns `None` for an error or no reply. Further lines are sent behind the first, and their replies are ignored.
     async fn call(&mut self, command: &str) -> Option<Reply> {
         let sent_us = self.run.now_us() % 1_000_000_000;
         let mut nodes = self.run.running_nodes();
         nodes.retain(|node_index| Some(*node_index) != self.run.idle_node.get());
         let node_index = self.rng.choice(nodes)?;
         let mut connection = self.run.connect(node_index)?;
-        let at_call = self.run.witnesses_of(node_index);
-        let words: Vec<&str> = command.split_whitespace().collect();
-        let reply = tokio::time::timeout(REPLY_TIMEOUT, connection.call(&words)).await.ok().flatten();
+        self.grantor = Grantor { node_index, fault_count: self.run.fault_counts()[node_index] };
+        // An extension does not wait for a peer that has just arrived.
+        let is_extension = command.starts_with("LOCK.EXTEND");
+        let at_call =
+            if is_extension { self.run.caught_up_witnesses_of(node_index) } else { self.run.witnesses_of(node_index) };
+        command.lines().for_each(|line| _ = connection.send(&line.split_whitespace().collect::<Vec<_>>()));
+        let reply = tokio::time::timeout(REPLY_TIMEOUT, connection.read_reply()).await.ok().flatten();
         self.run.trace(|| format!("node {node_index}, sent at {sent_us}: {command} => {reply:?}"));
         if let Some(Reply::Error(line)) = reply.as_ref().filter(|reply| is_guarded(reply)) {
             self.run.on_guarded_call(line);
@@ -78,7 +95,7 @@ impl Client {
     }
 
     fn acknowledge_for(&self, owner: &str, hold: Hold) {
-        let hold = Hold { witnesses: self.witnesses, ..hold };
+        let hold = Hold { grantor: self.grantor, witnesses: self.witnesses, ..hold };
         let faults = (!self.run.is_strict).then(|| self.run.fault_counts());
         for key in &self.keys {
             let outcome =
@@ -122,7 +139,7 @@ impl Client {
         match self.call(&format!("LOCK.TRANSFER {key} {token} {}", self.owner())).await {
             Some(Reply::Integer(_)) => {
                 self.run.holds.borrow_mut().endless_count += u64::from(ttl_ms.is_none());
-                Some(Hold { limit: 1, asked_us, until_us, witnesses: self.witnesses })
+                Some(Hold { limit: 1, asked_us, until_us, grantor: self.grantor, witnesses: self.witnesses })
             }
             _ => self.call(&format!("LOCK.RELEASE {key} {token}")).await.and(None),
         }
@@ -148,6 +165,7 @@ impl Client {
                 (format!("LOCK.ACQUIRE {keys} {owner} LIMIT {COUNTED_LIMIT}"), COUNTED_LIMIT)
             }
             () if self.rng.u8(..5) == 0 => (format!("LOCK.ACQUIRE {keys} {owner} SHARED"), usize::MAX),
+            () if self.rng.u8(..8) == 0 => (format!("LOCK.IMPORT {keys} {owner}"), 1),
             () => (format!("LOCK.ACQUIRE {keys} {owner}"), 1),
         }
     }
@@ -155,9 +173,19 @@ impl Client {
     async fn take_and_hold(&mut self) {
         let (acquire, limit) = self.draw_acquire();
         let ttl_ms = self.draw_ttl_ms();
-        let wait = if self.rng.bool() { format!("WAIT {}", self.rng.u64(1..3000)) } else { String::new() };
+        let wait = if self.rng.bool() && !acquire.contains("IMPORT") {
+            format!("WAIT {}", self.rng.u64(1..3000))
+        } else {
+            String::new()
+        };
         let asked_us = self.run.now_us();
-        let mut hold = Hold { limit, asked_us, until_us: asked_us + ttl_ms * 1000, witnesses: self.witnesses };
+        let mut hold = Hold {
+            limit,
+            asked_us,
+            until_us: asked_us + ttl_ms * 1000,
+            grantor: self.grantor,
+            witnesses: self.witnesses,
+        };
         if self.has_long_key() && self.rng.u8(..4) == 0 {
             self.name_count += 1;
             let Some(converted) = self.convert_library_lock().await else { return self.name_count += 1 };
@@ -192,9 +220,12 @@ impl Client {
     /// Takes a key that no other client uses, and keeps asking for it under another name. So a lease that is lost gets a second holder.
     async fn keep_long_lease(&mut self) {
         self.name_count += 1;
-        let keys: Vec<String> = self.run.upstream.keys(&format!("long-{}", self.owner())).collect();
+        // Only a key whose name begins with `long` has a rule.
+        let has_rule = self.rng.bool();
+        let name = format!("{}long-{}", if has_rule { "" } else { "native-" }, self.owner());
+        let keys: Vec<String> = self.run.upstream.keys(&name).collect();
         self.keys = self.rng.choice(keys).into_iter().collect();
-        let hold = if self.rng.u8(..4) > 0 {
+        let hold = if has_rule {
             self.convert_library_lock().await
         } else {
             let ttl_ms = self.draw_ttl_ms();
@@ -203,12 +234,24 @@ impl Client {
         let Some(mut hold) = hold else { return };
         self.acknowledge(hold);
         let late_release = format!("LOCK.RELEASE {} {}", self.keys[0], self.token());
+        let mut extension = None;
         for _ in 0..self.rng.u8(..20) {
             ms(self.rng.u64(..3000)).await;
+            if let Some((grantor, until_us)) = extension {
+                self.check_lease(grantor, until_us).await;
+            }
             let goes_on = match self.rng.u8(..20) {
                 _ if self.run.now_us() >= hold.until_us || self.run.world.is_finished() => false,
-                0 => self.extend(&mut hold).await,
-                1 => self.transfer(&mut hold).await,
+                0 | 8..11 => {
+                    let sent_us = self.run.now_us();
+                    let is_extended = self.extend(&mut hold).await;
+                    extension = Some((self.grantor, hold.until_us.saturating_add(self.run.now_us() - sent_us)));
+                    is_extended
+                }
+                1 => {
+                    extension = None;
+                    self.transfer(&mut hold).await
+                }
                 // It frees the key if a recovery has brought the library's lock back.
                 2..8 => {
                     self.call(&late_release).await;
@@ -223,13 +266,35 @@ impl Client {
                 return;
             }
         }
-        self.release().await;
+        if has_rule {
+            return self.release().await;
+        }
+        self.limit_holds(0);
+        let key = &self.keys[0];
+        self.call(&format!("LOCK.RELEASE {key} {}\nSET {key} {DATA_VALUE} EX 600", self.owner())).await;
+    }
+
+    /// Fails if the key outlasts the lease that `grantor` has set, which ends by `until_us`. A recovery may pass through a longer one.
+    async fn check_lease(&mut self, grantor: Grantor, until_us: u64) {
+        let was_calm = self.run.is_calm();
+        let sent_us = self.run.now_us();
+        let Some(Reply::Integer(left_ms @ 0..)) = self.call(&format!("PTTL {}", self.keys[0])).await else { return };
+        let is_longer = sent_us + left_ms.unsigned_abs() * 1000 > until_us.saturating_add(LEASE_TOLERANCE_US);
+        if is_longer && was_calm && self.run.is_calm() && grantor.is_intact(&self.run.fault_counts()) {
+            self.run.fail(format!("a recovery has lengthened the lease of {} to {left_ms} ms", self.keys[0]));
+        }
     }
 
     async fn try_acquire(&mut self, owner: &str, ttl_ms: u64) -> Option<Hold> {
         let asked_us = self.run.now_us();
         let reply = self.call(&format!("LOCK.ACQUIRE {} {owner} TTL {ttl_ms}", self.keys[0])).await;
-        let hold = Hold { limit: 1, asked_us, until_us: asked_us + ttl_ms * 1000, witnesses: self.witnesses };
+        let hold = Hold {
+            limit: 1,
+            asked_us,
+            until_us: asked_us + ttl_ms * 1000,
+            grantor: self.grantor,
+            witnesses: self.witnesses,
+        };
         matches!(reply, Some(Reply::Integer(_))).then_some(hold)
     }
 

@@ -6,6 +6,21 @@ use super::nodes::NODES_MAX;
 
 /// For each node, how often it has been stopped, killed, paused or cut off.
 pub type FaultCounts = [u64; NODES_MAX];
+/// The fault count of each node that protects a hold, from when it began to.
+pub type Witnesses = [Option<u64>; NODES_MAX];
+
+/// The node that has answered a call, and its fault count when the call was sent.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Grantor {
+    pub node_index: usize,
+    pub fault_count: u64,
+}
+
+impl Grantor {
+    pub fn is_intact(self, faults: &FaultCounts) -> bool {
+        faults[self.node_index] == self.fault_count
+    }
+}
 
 #[derive(Debug, Clone, Copy)]
 pub struct Hold {
@@ -15,8 +30,9 @@ pub struct Hold {
     pub asked_us: u64,
     /// Its lease counts from the time at which the client sent its call.
     pub until_us: u64,
-    /// The fault counts of the lock's node and of those that were in touch with it at the grant.
-    pub witnesses: [Option<u64>; NODES_MAX],
+    pub grantor: Grantor,
+    /// The lock's node, those that were in touch with it at the grant, and those that have caught up since.
+    pub witnesses: Witnesses,
 }
 
 impl Hold {
@@ -75,6 +91,17 @@ impl Holds {
         Err(format!("{owner} is a second holder of {key}: {holds:?}, {faults:?}"))
     }
 
+    /// Adds the witnesses that `witnesses_of` returns for a hold's node, if that still has the hold.
+    pub fn add_witnesses(&mut self, faults: &FaultCounts, witnesses_of: impl Fn(usize) -> Witnesses) {
+        let holds = self.by_key.values_mut().flat_map(BTreeMap::values_mut).map(|known| &mut known.hold);
+        for hold in
+            holds.filter(|hold| hold.witnesses[hold.grantor.node_index] == Some(faults[hold.grantor.node_index]))
+        {
+            let added = witnesses_of(hold.grantor.node_index);
+            hold.witnesses = std::array::from_fn(|at| added[at].or(hold.witnesses[at]));
+        }
+    }
+
     /// Records that the owner sends a call which can end its hold at `until_us`.
     pub fn limit(&mut self, key: &str, owner: &str, until_us: u64) {
         let hold = self.by_key.get_mut(key).and_then(|holds| holds.get_mut(owner));
@@ -84,7 +111,13 @@ impl Holds {
 
 #[test]
 fn only_the_earlier_hold_is_excused_for_its_lost_witnesses() {
-    let hold = |asked_us, witness| Hold { limit: 1, asked_us, until_us: 100, witnesses: [witness, None, None] };
+    let hold = |asked_us, witness| Hold {
+        limit: 1,
+        asked_us,
+        until_us: 100,
+        grantor: Grantor::default(),
+        witnesses: [witness, None, None],
+    };
     for (first, second, is_excused) in [
         (hold(1, None), hold(3, Some(0)), true),
         (hold(1, Some(0)), hold(3, None), false),

@@ -1,9 +1,11 @@
 //! Any nodes and servers crash, pause and are cut off together, and no lock may have a second holder. The check works from the clients'
 //! replies. Under `failover.strict` it has no excuse, and by default only the contract's: the lock's node and all that were in touch with
-//! it at the grant have had a fault since. A guard must have a cause, and must not outlast the leases that the clients ask for.
+//! it at the grant have had a fault since. A guard must have a cause, and must not outlast the leases that the clients ask for. A
+//! recovery must write no data, and lengthen no lease.
 
 mod client;
 mod holds;
+mod messages;
 mod nodes;
 mod races;
 mod scenarios;
@@ -24,6 +26,7 @@ use super::seeds::{are_default_runs, run_count, run_each, seed_range};
 use super::{World, with_world};
 use crate::env::env_number;
 use crate::redis::deployment::TICK_MS;
+use crate::redis::server::Change;
 
 const STRICT_MAX_TTL_MS: u64 = 12_000;
 /// For the runs with the default settings: the longest lease of up to a minute that the clients ask for, and its step.
@@ -50,6 +53,9 @@ struct Run {
     idle_node: Cell<Option<usize>>,
     /// Until then, the nodes may be on different masters.
     partition_until_us: Cell<u64>,
+    /// `u64::MAX` while a master fails or a slot moves.
+    upstream_up_since_us: Cell<u64>,
+    has_moved_slot: Cell<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -75,6 +81,12 @@ impl Run {
 
     fn now_us(&self) -> u64 {
         self.world.net.unix_us()
+    }
+
+    /// Whether the masters have been up for longer than a recovery takes. In a slot that has moved, a recovery may keep a longer lease.
+    fn is_calm(&self) -> bool {
+        self.upstream_up_since_us.get().saturating_add(FAILURE_GAP_MS * 1000) <= self.now_us()
+            && !self.has_moved_slot.get()
     }
 
     /// Waits until every running node grants a lock in every slot.
@@ -131,10 +143,20 @@ async fn run_scenario(
 ) -> Rc<Run> {
     let rng = &mut Rng::with_seed(world.seed ^ 0x5791);
     // The checker of the other runs knows only one master.
-    world.net.on_changes(|_, _| {});
+    let weak = Rc::downgrade(&world);
+    world.net.on_changes(move |changes, _| {
+        let is_data = |change: &&Change| change.after.as_deref() == Some(client::DATA_VALUE.as_bytes());
+        for change in
+            changes.iter().filter(is_data).filter(|change| change.request.windows(4).any(|word| word == b"EVAL"))
+        {
+            let message = format!("a recovery has written data to {}", change.key.escape_ascii());
+            weak.upgrade().inspect(|world| world.checker(|checker| checker.fail(message)));
+        }
+    });
     world.keeps_guards.set(true);
     let upstream = Upstream::new(&world.net, topology, rng);
-    let (holds, guarded_calls, nodes, idle_node, partition_until_us) = Default::default();
+    let (holds, guarded_calls, nodes, idle_node, partition_until_us, upstream_up_since_us, has_moved_slot) =
+        Default::default();
     let run = Rc::new(Run {
         world: world.clone(),
         is_strict,
@@ -152,6 +174,8 @@ async fn run_scenario(
         nodes,
         idle_node,
         partition_until_us,
+        upstream_up_since_us,
+        has_moved_slot,
     });
     let ticking = run.clone();
     let mut tick_rng = rng.fork();
@@ -159,6 +183,7 @@ async fn run_scenario(
         while !ticking.world.is_finished() {
             ms(TICK_MS).await;
             ticking.upstream.tick(&mut tick_rng);
+            ticking.add_late_witnesses();
         }
     });
     let scenario_run = run.clone();
@@ -181,13 +206,21 @@ async fn random_scenario(run: &Rc<Run>, rng: &mut Rng) {
     run.idle_node.set((node_count > 1 && rng.u8(..3) == 0).then_some(node_count - 1));
     (0..node_count).for_each(|node_index| run.start_node(node_index, true));
     run.await_grants(run.recovery_timeout()).await;
+    let kind = rng.u8(..4);
+    if kind == 3 {
+        // The bounds fall, and after the longer time an idle connection is closed.
+        ms(if rng.bool() { FAILURE_GAP_MS } else { 40_000 }).await;
+    }
     let spawn_client = |id| run.world.tasks.spawn_local(client::run_client(run.clone(), id, rng.fork()));
     let keeper_count = if run.is_strict { 0 } else { client::KEEPER_COUNT };
     let clients = (0..client::CLIENT_COUNT + keeper_count).map(spawn_client).collect();
-    if rng.u8(..3) == 0 {
+    if kind == 0 {
         run.inject_harmless_failures(rng).await;
     } else {
         run.may_have_guard.set(true);
+        if kind == 3 {
+            run.disturb_first_grants(rng).await;
+        }
         run.inject_double_failures(rng).await;
     }
     run.world.is_finished.set(true);

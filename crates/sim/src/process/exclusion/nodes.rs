@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use super::holds::FaultCounts;
+use super::holds::{FaultCounts, Witnesses};
+use super::messages::MessageFault;
 use super::{Run, STRICT_MAX_TTL_MS};
 use crate::process::connection::Connection;
 use crate::process::faults::{ms, stop_node};
@@ -15,6 +16,8 @@ pub const NODES_MAX: usize = 3;
 const LIMITS: [&str; 4] = ["0s", "0s", "90s", "10m"];
 /// After a fault, a node needs up to this long to reconnect and to meet the others again.
 pub const RECONNECT_US: u64 = 4_000_000;
+/// After this time in touch, a node has whatever it had missed of another.
+const CATCH_UP_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
 pub struct NodeState {
@@ -22,12 +25,16 @@ pub struct NodeState {
     id: String,
     fault_count: u64,
     away_until_us: u64,
+    /// Since when it has been in touch with each node.
+    in_touch_since_us: [Option<u64>; NODES_MAX],
 }
 
 #[derive(Debug, Clone, Copy)]
 pub enum Fault {
     Kill,
     Stop,
+    /// It is killed, and started again at once.
+    Restart,
     Pause(u64),
     /// From all servers, or from a random half. With `resets`, its connections break at once.
     CutOff {
@@ -41,8 +48,9 @@ impl Fault {
     fn draw(rng: &mut Rng) -> Fault {
         let duration_max_ms = [2000, 10_000, 10_000, 3 * STRICT_MAX_TTL_MS][rng.usize(..4)];
         let duration_ms = rng.u64(1..duration_max_ms);
-        match rng.u8(..8) {
+        match rng.u8(..9) {
             0..3 => Fault::Kill,
+            8 => Fault::Restart,
             3 => Fault::Stop,
             4 | 5 => Fault::Pause(duration_ms),
             _ => Fault::CutOff { duration_ms, is_partial: rng.bool(), resets: rng.bool() },
@@ -101,6 +109,15 @@ impl Run {
                 _ => ms(rng.u64(..5000)).await,
             }
             match is_running {
+                true if rng.u8(..4) == 0 => {
+                    let duration_max_ms = [1000, 2500, 8000][rng.usize(..3)];
+                    let duration_ms = rng.u64(1..duration_max_ms);
+                    let fault = MessageFault::draw(&mut rng);
+                    // Without a new connection, a node can miss the recovery.
+                    self.nodes.borrow_mut()[node_index].fault_count +=
+                        u64::from(matches!(fault, MessageFault::LinkReset | MessageFault::ClientLimit));
+                    self.disturb_messages(node_index, fault, duration_ms).await;
+                }
                 true => self.apply(node_index, Fault::draw(&mut rng), &mut rng).await,
                 false => self.start_node(node_index, rng.bool()),
             }
@@ -111,8 +128,12 @@ impl Run {
         self.trace(|| format!("---- node {node_index}: {fault:?}"));
         let net = &self.world.net;
         self.nodes.borrow_mut()[node_index].fault_count += 1;
-        self.nodes.borrow_mut()[node_index].away_until_us = u64::MAX;
+        self.begin_absence(node_index);
         match fault {
+            Fault::Restart => {
+                stop_node(&self.world, node_index, false).await;
+                return self.start_node(node_index, rng.bool());
+            }
             Fault::Kill | Fault::Stop => stop_node(&self.world, node_index, matches!(fault, Fault::Stop)).await,
             Fault::Pause(duration_ms) => {
                 self.world.processes.borrow()[node_index].iter().for_each(|process| process.pause(duration_ms));
@@ -128,6 +149,14 @@ impl Run {
                 servers.into_iter().for_each(|server| net.set_unreachable(node_index, server, false));
             }
         }
+        self.end_absence(node_index);
+    }
+
+    pub fn begin_absence(&self, node_index: usize) {
+        self.nodes.borrow_mut()[node_index].away_until_us = u64::MAX;
+    }
+
+    pub fn end_absence(&self, node_index: usize) {
         self.nodes.borrow_mut()[node_index].away_until_us = self.now_us() + RECONNECT_US;
         self.trace(|| format!("---- node {node_index}: that is over"));
     }
@@ -152,8 +181,31 @@ impl Run {
         self.nodes.borrow().each_ref().map(|node| node.fault_count)
     }
 
+    /// Makes each node a witness of the holds that it has had the time to catch up on. Call it regularly.
+    pub fn add_late_witnesses(&self) {
+        let now_us = self.now_us();
+        let is_upstream_up = self.upstream_up_since_us.get() <= now_us;
+        for node_index in 0..NODES_MAX {
+            let witnesses = self.witnesses_of(node_index);
+            let since = &mut self.nodes.borrow_mut()[node_index].in_touch_since_us;
+            *since =
+                std::array::from_fn(|at| witnesses[at].filter(|_| is_upstream_up).map(|_| since[at].unwrap_or(now_us)));
+        }
+        let faults = self.fault_counts();
+        self.holds.borrow_mut().add_witnesses(&faults, |node_index| self.caught_up_witnesses_of(node_index));
+    }
+
+    /// Those of [`Self::witnesses_of`] that have been in touch long enough to lack nothing.
+    pub fn caught_up_witnesses_of(&self, node_index: usize) -> Witnesses {
+        let witnesses = self.witnesses_of(node_index);
+        let since = self.nodes.borrow()[node_index].in_touch_since_us;
+        let has_caught_up =
+            |at: usize| at == node_index || since[at].is_some_and(|us| us + CATCH_UP_US <= self.now_us());
+        std::array::from_fn(|at| witnesses[at].filter(|_| has_caught_up(at)))
+    }
+
     /// The fault counts of `node_index` and of the nodes that are in touch with it.
-    pub fn witnesses_of(&self, node_index: usize) -> [Option<u64>; NODES_MAX] {
+    pub fn witnesses_of(&self, node_index: usize) -> Witnesses {
         let nodes = self.nodes.borrow();
         let processes = self.world.processes.borrow();
         let knows = |one: usize, other: usize| {

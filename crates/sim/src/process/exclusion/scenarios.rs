@@ -1,22 +1,48 @@
-//! The two kinds of run: any faults together, and those that must cause no guard.
+//! The kinds of run: any faults together, also after a fault of the first messages, and those that must cause no guard.
 
 use std::time::Duration;
 
 use fastrand::Rng;
 
-use super::nodes::{Fault, NODES_MAX};
+use super::messages::MessageFault;
+use super::nodes::{Fault, NODES_MAX, RECONNECT_US};
 use super::{FAILURE_GAP_MS, Run};
 use crate::process::faults::ms;
 
 const FAULTS_PER_RUN: usize = 3;
 /// Without a guard, every node grants again within this time.
 pub const UNGUARDED_TIMEOUT: Duration = Duration::from_secs(6);
+/// A failover this long after the crash of a node needs no guard, if the replica was in sync.
+const MARKER_DELAY_MS: u64 = 5000;
 const RECOVERY_END_MS: u64 = 2000;
 
 impl Run {
     /// After the last fault, every node grants again within a guard and the waits for silent nodes.
     pub fn recovery_timeout(&self) -> Duration {
         Duration::from_millis(self.guard_max_ms() + 20_000)
+    }
+
+    /// The last node misses messages or connections while the first one begins to grant. That one later fails with the master.
+    pub async fn disturb_first_grants(&self, rng: &mut Rng) {
+        let running = self.running_nodes();
+        let last = running[running.len() - 1];
+        let fault = MessageFault::draw(rng);
+        if fault == MessageFault::ClientLimit {
+            running.iter().for_each(|node_index| self.set_message_fault(*node_index, fault, true));
+        } else {
+            self.disturb_messages(last, fault, rng.u64(600..2500)).await;
+        }
+        ms(RECONNECT_US / 1000 + rng.u64(2000..6000)).await;
+        let lag_ms = rng.u64(..2000);
+        let mut node_rng = rng.fork();
+        let of_node = async {
+            ms(lag_ms).await;
+            let pause = Fault::Pause(node_rng.u64(8000..20_000));
+            running.iter().for_each(|node_index| self.set_message_fault(*node_index, fault, false));
+            self.apply(running[0], if node_rng.bool() { Fault::Kill } else { pause }, &mut node_rng).await;
+        };
+        tokio::join!(biased; of_node, self.fail_master(lag_ms, rng));
+        ms(FAILURE_GAP_MS).await;
     }
 
     /// Any faults of nodes, around a failure of a master.
@@ -95,12 +121,18 @@ impl Run {
 
     async fn operate(&self, rng: &mut Rng) {
         let running = self.running_nodes();
-        match rng.u8(..8) {
+        match rng.u8(..10) {
             // A crash, after which all leases of that node end.
-            0 => {
+            0 | 8 | 9 => {
                 ms(FAILURE_GAP_MS).await;
                 self.apply(running[0], Fault::Kill, rng).await;
                 self.start_node(running[0], running.len() == 1 || rng.bool());
+                // The replica has every write of that node. `failover.strict` takes longer to give a node up.
+                if !self.is_strict && running.len() > 1 {
+                    ms(MARKER_DELAY_MS).await;
+                    self.promote_replica(rng.u64(..1500), rng).await;
+                    self.await_grants(UNGUARDED_TIMEOUT).await;
+                }
                 ms(self.guard_max_ms() + 2 * FAILURE_GAP_MS).await;
             }
             // A node is away, and returns.
@@ -111,7 +143,7 @@ impl Run {
                 ms(FAILURE_GAP_MS).await;
             }
             3 => self.change_limit(rng).await,
-            4..7 => {
+            4..=6 => {
                 let mut move_rng = rng.fork();
                 tokio::join!(biased; self.update_nodes(rng), self.reshard(running.len() > 1, &mut move_rng));
             }

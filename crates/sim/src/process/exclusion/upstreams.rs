@@ -118,13 +118,27 @@ impl Run {
             6 => Failure::Hang,
             _ => Failure::Partition,
         };
+        self.fail_master_by(failure, true, lag_ms, rng).await;
+    }
+
+    /// Like [`Self::fail_master`], for a crash after which a replica has all but the last `lag_ms` of the data. No slot moves.
+    pub async fn promote_replica(&self, lag_ms: u64, rng: &mut Rng) {
+        self.fail_master_by(Failure::Crash, false, lag_ms, rng).await;
+    }
+
+    async fn fail_master_by(&self, failure: Failure, may_move_slots: bool, lag_ms: u64, rng: &mut Rng) {
+        self.upstream_up_since_us.set(u64::MAX);
         let is_partition = failure == Failure::Partition && !matches!(self.upstream, Upstream::Single);
         is_partition.then(|| self.partition_until_us.set(u64::MAX));
         match &self.upstream {
             Upstream::Single => self.fail_single_master(failure, lag_ms, rng).await,
             Upstream::Sentinel(sentinels) => self.fail_sentinels_master(sentinels, failure, lag_ms, rng).await,
-            Upstream::Cluster(cluster) => self.fail_shard(cluster, failure, lag_ms, rng).await,
+            Upstream::Cluster(cluster) if may_move_slots => self.fail_shard(cluster, failure, lag_ms, rng).await,
+            Upstream::Cluster(cluster) => {
+                self.fail_cluster_master(cluster, cluster.master(0), failure, lag_ms, rng).await
+            }
         }
+        self.upstream_up_since_us.set(self.now_us());
         self.upstream.deployment().inspect(|deployment| deployment.servers().end_lags());
         is_partition.then(|| self.partition_until_us.set(self.now_us() + RECONNECT_US));
         self.trace(|| "---- all servers are back".into());
@@ -133,6 +147,7 @@ impl Run {
     /// Moves the slots with locks while the masters are healthy. `failover.strict` needs a node to be running meanwhile.
     pub async fn reshard(&self, has_running_node: bool, rng: &mut Rng) {
         let Upstream::Cluster(cluster) = &self.upstream else { return };
+        self.upstream_up_since_us.set(u64::MAX);
         for slot in SLOTS.into_iter().filter(|_| has_running_node || !self.is_strict) {
             ms(rng.u64(..2500)).await;
             self.move_slot(cluster, slot, rng).await;
@@ -140,6 +155,7 @@ impl Run {
                 self.move_lowest_slots(cluster, rng).await;
             }
         }
+        self.upstream_up_since_us.set(self.now_us());
     }
 
     /// As `redis-cli --cluster reshard` does it: each move takes the roster's slot, and is over sooner than a round.
@@ -299,6 +315,7 @@ impl Run {
 
     /// Returns the shard that imports the slot.
     async fn begin_move(&self, cluster: &Cluster, slot: usize, rng: &mut Rng) -> usize {
+        self.has_moved_slot.set(true);
         let shard = (cluster.shard_of(slot) + rng.usize(1..SHARDS.end)) % SHARDS.end;
         let source = cluster.master(cluster.shard_of(slot));
         let target = cluster.master(shard);

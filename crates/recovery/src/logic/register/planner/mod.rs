@@ -7,7 +7,8 @@ mod slots;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::recovery::{PermitSource, SlotSet};
 
-use super::fields::{Grantor, GrantorStatus, Register};
+use super::fields::{Grantor, GrantorStatus, Marker, Register};
+use super::markers::vouched_slots;
 use super::plan::{Departure, GrantorNode, MasterFacts, Plan};
 use super::registration::{ObservedGrantor, Registration};
 use super::state::{GrantorState, RegistrationId};
@@ -145,6 +146,7 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
             self.unreconciled().filter(|unreconciled| unreconciled.number > decided_count).collect();
         let awaits_unlisted = self.add_expected_grantors(&undecided);
         let awaits_listed = self.remove_silent_nodes();
+        self.remove_outdated_markers();
         for unreconciled in &undecided {
             for MissingLeases { node, until } in &unreconciled.missing {
                 // Only now is it certain that no node acknowledges leases on a former master.
@@ -159,11 +161,11 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         }
         self.guard_unknown_slots(&self.overdue_slots());
         if is_new {
-            for UnreconciledRecovery { slots, earlier_guards, .. } in undecided {
+            for UnreconciledRecovery { slots, earlier_guards, markers, .. } in undecided {
                 // By default, nobody has admitted this node. If the others have decided already, a guard can be from after the recovery.
-                match self.state.is_strict || !self.register.is_reconciled() {
-                    true => self.plan.guards.extend_to(slots),
-                    false => self.plan.guards.extend_some_to(earlier_guards, slots),
+                let is_first = self.state.is_strict || !self.register.is_reconciled();
+                for id in if is_first { self.plan.guards.ids() } else { earlier_guards.clone() } {
+                    self.plan.guards.extend_one_to(id, &slots.without(&vouched_slots(markers, id, self.register)));
                 }
             }
             self.mark_reconciled();
@@ -234,6 +236,7 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
                     let is_own_bound = !self.state.is_strict || status == GrantorStatus::Admitted;
                     self.begin_guard(bound_ms, &SlotSet::default(), is_own_bound.then_some(node));
                     self.set(node, None);
+                    self.mark_missed(node, &observed.grantor);
                 }
                 GrantorStatus::Expected => is_awaiting = true,
                 _ if is_silent => self.set(node, None),
@@ -241,6 +244,33 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
             }
         }
         is_awaiting
+    }
+
+    /// An expected node has not registered here, so this master may lack its leases from an earlier one.
+    fn mark_missed(&mut self, node: &str, grantor: &Grantor) {
+        let vouches = grantor.status == GrantorStatus::Admitted && grantor.bound_ms > 0 && self.master.is_confirmed;
+        let marker = vouches.then(|| Marker {
+            tag: self.register.tag.clone(),
+            until_unix_ms: self.master.clock.unix_ms.saturating_add(grantor.bound_ms),
+            places: self.master.places.limited_to(&self.master.slots.without(&self.master.closed_slots)),
+        });
+        self.plan.edits.push(self.register.set_marker(node, marker));
+    }
+
+    /// Removes the markers of nodes that have registered again, or whose leases have ended.
+    fn remove_outdated_markers(&mut self) {
+        for (node, marker) in self.register.markers() {
+            let is_due = marker.is_none_or(|marker| marker.until_unix_ms < self.master.clock.unix_ms);
+            if is_due || self.register.grantor(node).is_some() {
+                self.add_unless_edited(self.register.set_marker(node, None));
+            }
+        }
+    }
+
+    fn add_unless_edited(&mut self, edit: RosterEdit) {
+        if self.plan.edits.iter().all(|other| other.field != edit.field) {
+            self.plan.edits.push(edit);
+        }
     }
 
     fn admit_joining_nodes(&mut self) {
@@ -259,12 +289,8 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
         if self.register.is_reconciled() {
             return;
         }
-        let is_edited = |edits: &[RosterEdit], edit: &RosterEdit| edits.iter().any(|other| other.field == edit.field);
         for node in self.register.outdated_nodes().filter(|node| *node != self.state.name()) {
-            let removal = self.register.set_grantor(node, None);
-            if !is_edited(&self.plan.edits, &removal) {
-                self.plan.edits.push(removal);
-            }
+            self.add_unless_edited(self.register.set_grantor(node, None));
         }
     }
 
