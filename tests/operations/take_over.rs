@@ -51,7 +51,7 @@ fn a_process_that_does_not_become_ready_replaces_only_one_that_is_not() {
         let outputs = urls.map(|url| {
             let mut serve = Command::new(tools::binary());
             serve.args(["serve", "--take-over", "--listen", &addr.to_string(), "--upstream", &url]);
-            serve.env("LOCKGATE_FAILOVER_GRACE", "1s").output().unwrap()
+            serve.env("LOCKGATE_FAILOVER__GRACE", "1s").output().unwrap()
         });
         should_stop.store(true, Ordering::Relaxed);
         assert!(client.join().unwrap() > 0);

@@ -4,7 +4,7 @@ use super::guards::{GRACE, acquire_for, ask_until_decided, start, try_import};
 use lockgate_testkit::client::key;
 use lockgate_testkit::deployment::Deployment;
 use lockgate_testkit::upstream::{Failure, Upstream, UpstreamKind};
-use lockgate_testkit::{Reply, Wire, eventually};
+use lockgate_testkit::{Admin, Reply, Wire, eventually};
 use std::time::{Duration, Instant};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -57,7 +57,9 @@ fn a_recovery_does_not_write_the_data_that_has_followed_a_long_lease() {
         wire.send(format!("LOCK.RELEASE {key} ann\r\nSET {key} old EX 600\r\n").as_bytes());
     }
     keys.iter().for_each(|_| assert_eq!((wire.reply(), wire.reply().text()), (Reply::Int(1), "OK".into())));
-    eventually("no lock is left", || (deployment.client(1).run("LOCK.LIST").items().len() <= 2).then_some(()));
+    eventually("no lock is left", || {
+        (deployment.client(1).run("LOCK.LIST 0 MATCH page:* COUNT 1000").items()[1].items().is_empty()).then_some(())
+    });
     deployment.nodes[0].kill();
     deployment.upstream.fail(Failure::EmptyRestart);
     let _ = ask_until_decided(&mut deployment.client(1), &key("free"));
@@ -133,13 +135,15 @@ fn a_release_through_another_node_makes_no_node_read_each_hold_of_a_counted_lock
         let mut count = script_count(&mut master);
         eventually("the nodes are quiet", || {
             std::thread::sleep(Duration::from_millis(1500));
-            (std::mem::replace(&mut count, script_count(&mut master)) == count).then_some(count)
+            let earlier = std::mem::replace(&mut count, script_count(&mut master));
+            // The nodes refresh their register.
+            (count - earlier < 10).then_some(count)
         })
     };
     let before = settled_count();
     assert_eq!(deployment.nodes[1].wire().run("LOCK.RELEASE pool o7"), Reply::Int(1));
     let scripts = settled_count() - before;
-    assert!(scripts < 20, "{scripts} scripts");
+    assert!(scripts < HOLDERS / 10, "{scripts} scripts");
 }
 
 fn assert_imports_are_restored(topology: UpstreamKind, failure: Failure) {
@@ -169,7 +173,8 @@ fn the_first_node_protects_what_was_imported_before_it() {
     let upstream = Upstream::for_failovers(UpstreamKind::OneServer);
     assert!(try_import(&key("held"), &["--upstream", &upstream.url()]));
     let mut deployment = Deployment::start(upstream, 1, GRACE);
-    eventually("it has taken the lock over", || (deployment.client(0).stat("protected_locks") == 1).then_some(()));
+    let metrics = || Admin::of(&deployment.nodes[0]).ask("GET", "/metrics").body;
+    eventually("it has taken the lock over", || metrics().contains("\nlockgate_reclaim_leases 1\n").then_some(()));
     deployment.upstream.fail(Failure::EmptyRestart);
     ask_until_decided(&mut deployment.client(0), &key("free")).unwrap();
     deployment.client(0).assert_held("held", "ann");

@@ -338,7 +338,7 @@ fn assert_no_guard_for_a_node_whose_writes_were_replicated(topology: UpstreamKin
     eventually("the node is missed", || {
         let rosters = master.run("KEYS lockgate:nodes*");
         let has_marker =
-            |roster: &Reply| format!("{:?}", master.run(&format!("HKEYS {}", roster.text()))).contains("missed:n0:");
+            |roster: &Reply| format!("{:?}", master.run(&format!("HKEYS {}", roster.text()))).contains("marker:n0:");
         rosters.items().iter().any(has_marker).then_some(())
     });
     let offset = |wire: &mut Wire| {
@@ -380,7 +380,7 @@ fn an_empty_restart_after_the_crash_of_a_node_begins_a_guard() {
     deployment.nodes[0].kill();
     await_grants_of_survivor(&deployment);
     assert!(
-        format!("{:?}", deployment.upstream.master().side_wire().run("HKEYS lockgate:nodes")).contains("missed:n0:")
+        format!("{:?}", deployment.upstream.master().side_wire().run("HKEYS lockgate:nodes")).contains("marker:n0:")
     );
     deployment.upstream.fail(Failure::EmptyRestart);
     ask_until_decided(&mut deployment.client(1), &key("free")).unwrap_err();

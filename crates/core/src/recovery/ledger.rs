@@ -142,7 +142,7 @@ impl Ledger {
             (entry.number, entry.position, entry.role) = (record.number, record.position, role);
             (entry.until, entry.omitted, entry.is_superseded) = (until, content.err(), false);
             entry.copying = copying;
-            if matches!(record.origin, Origin::Extension | Origin::Renewal) {
+            if record.origin == Origin::Extension {
                 entry.extended_at = record.number;
             }
             entry.keep_for(until, now);
@@ -189,7 +189,7 @@ impl Ledger {
                     // A copy is a `LOCK.*` hold, so a later state of it would have been recorded as a lock.
                     Origin::Renewal | Origin::Write | Origin::Check | Origin::Copy => {}
                 }
-                if matches!(record.origin, Origin::Extension | Origin::Renewal) {
+                if record.origin == Origin::Extension {
                     self.entries[at].extended_at = self.entries[at].extended_at.max(record.number);
                 }
             }

@@ -235,7 +235,9 @@ impl LockService {
             LockCommand::SlowLog(args) => Ok(inspection.listeners.stats.slow_log.run_command(args)),
             LockCommand::Stats => Ok(Box::pin(self.stats_reply(ctx)).await),
             LockCommand::Nodes => Ok(self.inspection.reports().nodes_reply()),
-            LockCommand::Health => Ok(Box::pin(inspection.upstream_health.health_reply()).await),
+            LockCommand::Health => {
+                Ok(Box::pin(inspection.upstream_health.health_reply(ctx.service_link.router())).await)
+            }
             LockCommand::EndGuard => Ok(LockReply::Integer(Box::pin(self.recovery.end_guards()).await.into())),
             LockCommand::Cleanup => Box::pin(locks.cleanup.run_cleanup_command(&ctx.client_link)).await,
             LockCommand::Graph => Ok(Box::pin(self.inspection.deadlock_reports().wait_graph_reply()).await),

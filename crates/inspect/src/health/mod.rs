@@ -33,7 +33,6 @@ use lockgate_upstream::servers::{BreakerChange, ServerStatus, Servers};
 use lockgate_upstream::topology::Topology;
 
 use permissions::PermissionCheck;
-use readiness::GrantTest;
 
 const START_SETTLE_TIME: Duration = Duration::from_millis(500);
 
@@ -43,7 +42,6 @@ pub struct UpstreamHealth {
     monitor: Health,
     probed_masters: ProbedMasters,
     permissions: PermissionCheck,
-    grant_test: GrantTest,
     master_confirmation: Arc<MasterConfirmation>,
     recovery: Arc<RecoveryState>,
     detection_table: Arc<DetectionTable>,
@@ -61,7 +59,6 @@ impl UpstreamHealth {
             node,
             probed_masters: ProbedMasters::default(),
             permissions: PermissionCheck::default(),
-            grant_test: GrantTest::default(),
             master_confirmation,
             recovery,
             detection_table,
@@ -237,8 +234,9 @@ impl UpstreamHealth {
     }
 
     /// Builds the `LOCK.HEALTH` reply.
-    pub async fn health_reply(&self) -> LockReply {
-        let (report, tested) = tokio::join!(self.fresh_health_report(), self.grant_test.result());
+    pub async fn health_reply(&self, router: Option<&Rc<Router>>) -> LockReply {
+        let test = async { self.tested_grant_obstacle(router?).await };
+        let (report, tested) = tokio::join!(self.fresh_health_report(), test);
         let obstacle = self.known_grant_obstacle(&report).or(tested);
         let mut fields = health_score_fields(&report);
         let mode = self.node.settings.lock_keys.global_mode();

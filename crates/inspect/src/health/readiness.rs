@@ -9,8 +9,6 @@ use lockgate_core::text::escape;
 use lockgate_health::{END_GUARD_COMMAND, HealthReport, HealthStatus};
 use lockgate_store::{ErrorKind, SelfTest, Store, StoreError, companion};
 use lockgate_upstream::router::Router;
-use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
 use super::UpstreamHealth;
@@ -20,28 +18,6 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// A grant that takes longer counts as held back.
 const GRANT_TEST_TIMEOUT: Duration = Duration::from_millis(500);
 const AUDIT_BLOCKED_REASON: &str = "the audit log cannot be written, and audit.on_failure refuses locks";
-
-/// Passes the requests for a test of a lock to the task that runs it. Those that come meanwhile share the next test.
-#[derive(Default)]
-pub(super) struct GrantTest {
-    waiting: Mutex<Vec<oneshot::Sender<Option<String>>>>,
-    requested: Notify,
-}
-
-impl GrantTest {
-    /// Why a master has not accepted the test.
-    pub async fn result(&self) -> Option<String> {
-        let (sender, result) = oneshot::channel();
-        {
-            let mut waiting = self.waiting.lock();
-            waiting.retain(|sender| !sender.is_closed());
-            waiting.push(sender);
-        }
-        self.requested.notify_one();
-        let result = timeout(3 * GRANT_TEST_TIMEOUT, result).await.ok().and_then(Result::ok);
-        result.unwrap_or_else(|| Some("the test of a lock did not finish".to_owned()))
-    }
-}
 
 impl UpstreamHealth {
     /// Whether this node should get connections, or why not.
@@ -122,15 +98,10 @@ impl UpstreamHealth {
         report.grant_obstacle().or_else(guard).map(|reason| reason.message.clone()).or(own.map(str::to_owned))
     }
 
-    /// Tests a lock on every master each time `LOCK.HEALTH` asks. Runs until dropped.
-    pub async fn run_grant_tests(&self, router: &Rc<Router>) {
-        loop {
-            self.grant_test.requested.notified().await;
-            let waiting = std::mem::take(&mut *self.grant_test.waiting.lock());
-            let held_back = || Some("a master does not answer in time, or is being recovered".to_owned());
-            let failure = timeout(GRANT_TEST_TIMEOUT, self.test_grants(router)).await.unwrap_or_else(|_| held_back());
-            waiting.into_iter().for_each(|sender| _ = sender.send(failure.clone()));
-        }
+    /// Why a master has not accepted a lock of Lockgate's own in time.
+    pub(super) async fn tested_grant_obstacle(&self, router: &Rc<Router>) -> Option<String> {
+        let held_back = || Some("a master does not answer in time, or is being recovered".to_owned());
+        timeout(GRANT_TEST_TIMEOUT, self.test_grants(router)).await.unwrap_or_else(|_| held_back())
     }
 
     async fn test_grants(&self, router: &Rc<Router>) -> Option<String> {

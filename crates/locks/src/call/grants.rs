@@ -14,7 +14,7 @@ use lockgate_store::Store;
 use lockgate_telemetry::events::EventClient;
 
 use super::unreported::{GrantOrigin, Outcome, UnreportedGrants};
-use crate::confirmation::{LeaseConfirmation, WrittenLease};
+use crate::confirmation::{LeaseConfirmation, PROMPT_CONFIRMATION_MS, WrittenLease};
 use crate::deadlock::DeadlockDetector;
 use crate::events::{GrantKind, Granted, HoldChange};
 use crate::holds::Holds;
@@ -25,16 +25,13 @@ use lockgate_upstream::call::caller::LinkCaller;
 /// How much of a lease is assumed to have passed when the confirmation of its grant begins, in ms.
 const GRANT_AGE_MAX_MS: u64 = 250;
 
-/// A grant is renewed if its confirmation has taken this long.
-const RENEWED_AFTER_MS: u64 = 50;
-
 /// How often the renewal of an observed grant is sent. The link that has lost the grant's reply can lose the first one too.
 const OBSERVED_GRANT_ATTEMPTS: u32 = 4;
 
 /// How much of a lease its confirmation may use up. A client that `may_wait` counts the lease from the reply, and any other only needs
 /// most of it to be left.
 pub(super) fn confirmation_allowance_ms(lease_ms: u64, may_wait: bool) -> u64 {
-    RENEWED_AFTER_MS.max(if may_wait { 0 } else { lease_ms / 4 })
+    PROMPT_CONFIRMATION_MS.max(if may_wait { 0 } else { lease_ms / 4 })
 }
 
 /// A grant that is waiting for replicas or peers. Dropping it undoes the grant, unless a client has already received its fence.
@@ -65,7 +62,7 @@ impl PendingGrant<'_> {
     pub async fn restore_lease(&self, may_wait: bool) -> Result<(), Unconfirmed> {
         let Node { clock, store, .. } = &*self.grants.node;
         let has_passed = |ms: u64| clock.now() > self.granted_at.plus_ms(ms);
-        let is_used_up = |lease_ms: &u64| has_passed(confirmation_allowance_ms(*lease_ms, may_wait).min(*lease_ms));
+        let is_used_up = |lease_ms: &u64| has_passed(confirmation_allowance_ms(*lease_ms, may_wait));
         let Some(lease_ms) = self.value_spec.fenced_lease_ms().filter(is_used_up) else { return Ok(()) };
         // A repeat is not renewed, because its owner may have set another lease meanwhile.
         let renewal = match self.is_unreported {

@@ -22,6 +22,9 @@ use lockgate_upstream::confirmation::{MasterConfirmation, MasterUnconfirmed, Pee
 /// The shortest interval between a waiter's attempts to have a grant confirmed.
 pub const UNCONFIRMED_RETRY_INTERVAL_MS: u64 = 200;
 
+/// A confirmation this short counts as part of the way to the client, which every lease has to pay for.
+pub const PROMPT_CONFIRMATION_MS: u64 = 50;
+
 /// Decides whether a lease that the master has written may be acknowledged.
 pub struct LeaseConfirmation {
     node: Arc<Node>,
@@ -100,7 +103,7 @@ impl LeaseConfirmation {
         lease: WrittenLease<'_>,
     ) -> Result<(), Unconfirmed> {
         let (WrittenLease::Granted { lease_ms, .. } | WrittenLease::Extended { lease_ms, .. }) = lease;
-        let ends_at = self.node.clock.now().plus_ms(lease_ms);
+        let ends_at = self.node.clock.now().plus_ms(lease_ms.max(PROMPT_CONFIRMATION_MS));
         self.confirm(service, key, lease).await?;
         if self.node.clock.now() < ends_at { Ok(()) } else { Err(Unconfirmed::LeaseEnded) }
     }

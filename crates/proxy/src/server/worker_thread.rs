@@ -225,9 +225,8 @@ fn spawn_upstream_monitors(shared: &Arc<SharedState>, router: &Rc<Router>) {
     }
     let lock_service = shared.lock_service.clone();
     let own_router = router.clone();
-    spawn_restart_on_panic("testing permissions and grants", async move || {
-        let health = lock_service.upstream_health();
-        tokio::join!(health.run_permission_checks(&own_router), health.run_grant_tests(&own_router));
+    spawn_restart_on_panic("testing permissions", async move || {
+        lock_service.upstream_health().run_permission_checks(&own_router).await;
     });
     let state = shared.clone();
     spawn_restart_on_panic("probing the masters", async move || {

@@ -373,7 +373,7 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     },
     LockSpec {
         name: "lock.import",
-        arity: -4,
+        arity: -3,
         keys: KeySpecLayout::First(&["RW", "insert"]),
         summary: "Creates a hold that was granted elsewhere, unless the lock has a holder.",
         since_version: "0.7.0",

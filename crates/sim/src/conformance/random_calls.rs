@@ -701,8 +701,10 @@ impl<'a> ConformanceRun<'a> {
         self.compare_lock(key);
         let queue = companion::queue_key(&LockKey::new(0, key));
         let Reply::Array(entries) = self.link.run(&[b"HGETALL", &queue]) else { panic!("the queue is a hash") };
-        let real: BTreeMap<Vec<u8>, Vec<u8>> =
+        let mut real: BTreeMap<Vec<u8>, Vec<u8>> =
             entries.chunks(2).map(|pair| (expect_text(&pair[0]), expect_text(&pair[1]))).collect();
+        let has_latest_arrival = real.remove(&b"\x1f"[..]).is_some();
+        assert!(!has_latest_arrival || !real.is_empty(), "the queue outlasts its waiters\n{}", self.recent_calls());
         let known = self.spec.queues.get(key);
         let expected = known.map(|queue| queue.waiters.iter().map(|(node, w)| (node.clone().into_bytes(), w.encode())));
         let expected: BTreeMap<_, _> = expected.into_iter().flatten().collect();

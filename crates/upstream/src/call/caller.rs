@@ -177,6 +177,12 @@ impl LinkCaller {
         LinkCaller { quorum_callers: Some(masters), ..self }
     }
 
+    /// `None` for a caller that stays with one server.
+    pub fn router(&self) -> Option<&Rc<Router>> {
+        let CallTarget::CurrentMaster(tracker) = &self.target else { return None };
+        Some(&tracker.router)
+    }
+
     /// Whether the upstream knows `#!lua flags=…`.
     pub fn has_script_flags(&self) -> bool {
         self.target.links().is_some_and(|links| links.upstream_info().has_script_flags())

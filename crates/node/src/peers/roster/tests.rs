@@ -197,6 +197,7 @@ fn a_message_with_another_secret_is_ignored() {
     let a = node("a", 1);
     let b = node_with_key(SigningKey::from_secret(b"other"), "b", 1);
     a.on_message(&presence_of(&a, "alive"), at(0));
+    assert_eq!(a.on_message(&presence_of(&b, "alive"), at(1000)), NodeMessageAction::Announce, "so b sees it too");
     assert_eq!(a.on_message(&presence_of(&b, "alive"), at(1000)), NodeMessageAction::None);
     assert!(a.is_alone());
     assert!(!a.roster().knows_all_peers(at(3000)), "a message failed verification recently");
@@ -382,6 +383,7 @@ fn a_node_with_an_incompatible_format_is_marked() {
     let envelope = MessageEnvelope { from: "new", run_id: 1, subscription_id: 1, sequence: 1, to, body: &body };
     assert_eq!(a.on_message(&seal.sign(&envelope), at(0)), NodeMessageAction::None);
     assert!(!a.peers()[0].1.is_compatible);
+    assert_eq!(a.on_message(b"unsigned", at(0)), NodeMessageAction::Announce);
     let wrong_subscription = Some(MessageRecipient { id: "a", subscription_id: subscription_id + 1 });
     for odd in [
         MessageEnvelope { from: "", ..envelope.clone() },
@@ -511,12 +513,15 @@ fn a_node_asks_for_an_announcement_that_it_has_missed_or_forgotten() {
 fn a_damaged_short_heartbeat_has_no_effect() {
     let (a, b) = settled_pair();
     let heartbeat = short_heartbeat_of(&b, LOAD);
+    let mut actions = Vec::new();
     for at_byte in 0..heartbeat.len() {
         let mut changed = heartbeat.clone();
         changed[at_byte] ^= 1;
         for message in [&changed[..], &heartbeat[..at_byte]] {
-            assert_eq!(a.on_short_message(message, at(2000)), NodeMessageAction::None);
+            let action = a.on_short_message(message, at(2000));
+            actions.extend((action != NodeMessageAction::None).then(|| format!("{action:?}")));
         }
     }
+    assert_eq!(actions, ["Announce"], "only the first rejection is answered");
     assert_eq!(a.peers()[0].1.last_seen, at(0));
 }

@@ -7,7 +7,7 @@ use lockgate_core::recovery::{SlotPlacements, SlotSet};
 use crate::logic::{Roster, RosterEdit};
 
 const GRANTOR_FIELD_PREFIX: &str = "grantor:";
-const MARKER_FIELD_PREFIX: &str = "missed:";
+const MARKER_FIELD_PREFIX: &str = "marker:";
 /// Says that a grantor has decided what the master may have lost, and lists the slots for which that holds.
 const RECONCILED_FIELD: &str = "strict";
 /// Deleting this field ends all guards.

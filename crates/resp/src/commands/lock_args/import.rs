@@ -39,7 +39,7 @@ impl ImportArgs {
     /// Parses the key, the owner or value, and the options.
     pub(super) fn parse(params: &[&[u8]]) -> Result<Self, ArgsError> {
         let key = params[0].into();
-        if params[2].eq_ignore_ascii_case(b"plain") {
+        if params.get(2).is_some_and(|option| option.eq_ignore_ascii_case(b"plain")) {
             let ttl_ms = parse_single_option("ttl", &params[3..])?.map(parse_ttl).transpose()?;
             return Ok(ImportArgs { key, hold: ImportedHold::Plain { value: params[1].to_vec(), ttl_ms } });
         }
