@@ -3,7 +3,7 @@
 -- ARGV: fence floor, lease in ms ('' for none), fence ('' for a new one, 'none' for a lock of SET NX), owner, tail of the value
 --   (lib/value.lua), and optionally the clock estimate (lib/clock.lua)
 -- The group arguments of lib/group_hold.lua may follow.
--- Returns: the fence (0 for a lock of SET NX), -1 if the key is taken, or -2 for a fence that cannot have been issued
+-- Returns: an array of the fence (0 for a lock of SET NX), -1 if the key is taken, or -2 for a fence that cannot have been issued
 local Fence = require('lib.fence')
 
 local floor, lease_ms, wanted_fence, owner, tail = unpack(ARGV, 1, 5)
@@ -26,4 +26,5 @@ if wanted_fence ~= 'none' then
   value = require('lib.value').head(owner) .. string.format('%.0f', fence) .. tail
 end
 local written = lease_ms == '' and target:write(value) or target:write(value, 'PX', lease_ms)
-return written.err and written or fence
+-- An old fence must not be taken for the number of this write.
+return written.err and written or {fence, needs_number = true}

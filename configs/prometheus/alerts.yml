@@ -111,7 +111,7 @@ groups:
         expr: max(lockgate_restart_guard_seconds) > 0
         labels: { severity: critical }
         annotations:
-          summary: "No LOCK.* lock is granted, because a master has lost writes while a node is missing"
+          summary: "No lock is granted, because a master has lost writes while a node is missing"
           runbook: docs/runbooks/reclaim.md#the-restart-guard
 
       - alert: LockgateReclaimConflicts

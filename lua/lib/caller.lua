@@ -25,7 +25,7 @@ end
 
 -- Lets a new caller arrive after the waiters in `queue`, although the clock has been set back.
 local function arrive(lock, caller, queue)
-  if not caller.arrives_now or queue.latest_us <= caller.arrival_us then return end
+  if not caller.arrives_now or queue.latest_us < caller.arrival_us then return end
   rank(lock, caller, queue.latest_us + 1)
   local text = string.format('%.0f', caller.arrival_us)
   caller.time = {text:sub(1, -7), text:sub(-6)}

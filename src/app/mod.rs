@@ -99,7 +99,8 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     sockets.extend(admin.as_mut().and_then(|admin| admin.socket.take()));
     let offer = ListenerHandoff::new(running.handle().lock_service().node_id(), sockets);
     let handle = running.handle();
-    let is_ready = move || handle.wait_until_ready(Duration::ZERO).is_ok();
+    // A stall of the upstream must not make this process look broken.
+    let is_ready = move || handle.wait_until_ready(Duration::from_secs(2)).is_ok();
     take_over::spawn_handoff_thread(&running.address(), offer.clone(), is_ready, move |node| {
         let _ = event_tx.send(LifecycleEvent::TakenOver(node));
     });

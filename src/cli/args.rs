@@ -350,14 +350,17 @@ pub(super) enum LocksCommand {
     Release(HeldLock),
     /// Force-release locks; each goes to its next waiter
     ///
-    /// With --owner or --match, it lists the locks and asks first, and frees none that has changed hands since it was listed.
+    /// With --owner, --client or --match, it lists the locks and asks first, and frees none that has changed hands since it was listed.
     /// --owner also matches the leading parts of a name, such as HOST:PID.
     Force {
         /// The lock keys
-        #[arg(value_name = "KEY", required_unless_present_any = ["pattern", "owner"], conflicts_with_all = ["pattern", "owner"])]
+        #[arg(value_name = "KEY", required_unless_present_any = ["pattern", "owner", "client"], conflicts_with_all = ["pattern", "owner", "client"])]
         keys: Vec<String>,
         #[command(flatten)]
         filter: LockFilter,
+        /// Only locks held by the client with this IP address, address or name; needs a running Lockgate
+        #[arg(long, value_name = "CLIENT")]
+        client: Option<String>,
         /// Do not ask
         #[arg(short, long)]
         yes: bool,

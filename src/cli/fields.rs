@@ -1,8 +1,11 @@
 //! Reads the fields of the maps that `LOCK.*` commands return. A field that an older node lacks reads as unknown.
 
+use std::net::SocketAddr;
+
 use redis::Value;
 
 use super::client::ValueExt;
+use super::table::format_duration_ms;
 use lockgate_core::text::escape;
 use lockgate_telemetry::events::bytes_to_json;
 
@@ -62,12 +65,13 @@ pub(super) struct ClientIdentity {
     address: Option<Vec<u8>>,
     name: Option<Vec<u8>>,
     user: Option<Vec<u8>>,
+    gone_ms: Option<u64>,
 }
 
 impl ClientIdentity {
     pub(super) fn from_map(map: &Value) -> Self {
         let [address, name, user] = ["client", "client_name", "user"].map(|field| map_bytes(map, field));
-        ClientIdentity { address, name, user }
+        ClientIdentity { address, name, user, gone_ms: map_u64(map, "client_gone") }
     }
 
     /// The client of the other holder in an `overlap` event.
@@ -75,7 +79,7 @@ impl ClientIdentity {
         ClientIdentity {
             address: map_bytes(event, "other_client"),
             name: map_bytes(event, "other_client_name"),
-            user: None,
+            ..ClientIdentity::default()
         }
     }
 
@@ -83,16 +87,28 @@ impl ClientIdentity {
     pub(super) fn describe(&self) -> Vec<u8> {
         let user = self.user.as_deref().filter(|user| !matches!(*user, b"" | b"default"));
         let origin = user.into_iter().chain(self.address.as_deref()).collect::<Vec<_>>().join(&b'@');
-        match self.name.as_deref().unwrap_or_default() {
+        let client = match self.name.as_deref().unwrap_or_default() {
             [] => origin,
             name if origin.is_empty() => name.to_vec(),
             name => [name, b" (", &origin, b")"].concat(),
-        }
+        };
+        // It comes first, because a table cuts a long name.
+        let mark = self.gone_ms.map(|ms| format!("gone for {}: ", format_duration_ms(ms))).unwrap_or_default();
+        [mark.into_bytes(), client].concat()
+    }
+
+    /// Whether `wanted` is the client's name, its address, or that without the port.
+    pub(super) fn matches(&self, wanted: &str) -> bool {
+        let address =
+            self.address.as_deref().and_then(|address| str::from_utf8(address).ok()?.parse::<SocketAddr>().ok());
+        [&self.name, &self.address].into_iter().flatten().any(|text| text == wanted.as_bytes())
+            || address.is_some_and(|address| wanted.parse() == Ok(address.ip().to_canonical()))
     }
 
     pub(super) fn add_to_json(&self, object: &mut serde_json::Value) {
         for (field, value) in [("client", &self.address), ("client_name", &self.name), ("user", &self.user)] {
             object[field] = value.as_deref().map(bytes_to_json).into();
         }
+        object["client_gone"] = self.gone_ms.into();
     }
 }

@@ -15,6 +15,7 @@ macro_rules! exclusions {
 exclusions! {
     COUNTED_LOCKS: Quorum, ["LIMIT", "PERMITS"], "| `LIMIT` | It is rejected.";
     GUARD: Quorum, ["LOCK.GUARD"], "| `LOCK.GUARD`, `wait_replicas` | They are rejected, because no single master has both the lock and the data.";
+    IMPORT: Quorum, ["LOCK.IMPORT"], "| `lockgate locks` | `import` is not supported, and `force` needs a node.";
     SHORTEST_LEASES: Quorum, [], "A lease of less than about 5 ms therefore always fails.";
     ORDER_AFTER_A_FREEZE: Quorum, [], "After a freeze, the first grant can go to the first waiter of any node.";
     UNLIMITED_LEASES: Quorum, [], "A quorum needs a limit on leases, so `max_ttl` is 2 hours unless you set it.";

@@ -208,7 +208,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations:
-              summary: No LOCK.* lock is granted, because a master has lost writes while a node is missing
+              summary: No lock is granted, because a master has lost writes while a node is missing
               runbook: docs/runbooks/reclaim.md#the-restart-guard
       - { eval_time: 3m, alertname: LockgateRestartGuard, exp_alerts: [] }
 

@@ -4,6 +4,8 @@ use lockgate_testkit::{Admin, Lockgate, MultiNodeFixture, RedisServer, Reply, Se
 
 mod detection;
 mod ends;
+mod freezes;
+mod late_evidence;
 mod listing;
 mod mistakes;
 mod pauses;

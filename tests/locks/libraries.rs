@@ -2,10 +2,12 @@
 //! in `tests/clients/python/lock_libraries/`; this module only starts the servers.
 
 use std::io::{BufRead, BufReader, Write};
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
 use lockgate_testkit::RedisServer;
-use lockgate_testkit::deployment::{Deployment, NodeSettings};
+use lockgate_testkit::deployment::{Deployment, Identity, NodeSettings};
+use lockgate_testkit::server::free_port;
 use lockgate_testkit::tools::{self, client_script};
 
 #[track_caller]
@@ -46,11 +48,31 @@ fn check_recovery(languages: &[&str]) {
 }
 
 #[track_caller]
+fn check_double_failure(languages: &[&str]) {
+    let direct = RedisServer::start();
+    let mut settings = NodeSettings::new(&FAIR, "failover.grace = '10s'\nnodes.timeout = '60s'\n");
+    let free_address = || SocketAddr::from(([127, 0, 0, 1], free_port()));
+    settings.identity = Identity::Addresses(vec![[free_address(), free_address()], [free_address(), free_address()]]);
+    let mut deployment = Deployment::with_settings(RedisServer::start().into(), 2, settings);
+    let mut command = script_for("check_library_recovery.py", &direct, &deployment);
+    fail_while_holding(command.args(["--double-failure", "--driver"]).args(languages), || {
+        deployment.nodes[0].kill();
+        deployment.upstream.master_mut().restart_empty();
+        deployment.restart_node(0);
+    });
+}
+
+#[track_caller]
 fn restart_while_holding(command: &mut Command, deployment: &mut Deployment) {
+    fail_while_holding(command, || deployment.upstream.master_mut().restart_empty());
+}
+
+#[track_caller]
+fn fail_while_holding(command: &mut Command, fail: impl FnOnce()) {
     let mut script = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let is_holding = BufReader::new(script.stdout.as_mut().unwrap()).lines().any(|line| line.unwrap() == "holding");
     if is_holding {
-        deployment.upstream.master_mut().restart_empty();
+        fail();
         writeln!(script.stdin.as_mut().unwrap()).unwrap();
     }
     assert!(script.wait().unwrap().success() && is_holding);
@@ -91,6 +113,11 @@ fn libraries_with_fair_hold_are_fair_and_listed() {
 #[test]
 fn the_locks_of_python_and_node_libraries_survive_an_empty_restart() {
     check_recovery(&["python", "node"]);
+}
+
+#[test]
+fn the_locks_of_python_and_node_libraries_have_no_second_holder_after_a_double_failure() {
+    check_double_failure(&["python", "node"]);
 }
 
 #[test]
@@ -135,6 +162,11 @@ mod other_languages {
     #[test]
     fn the_locks_of_java_go_and_php_libraries_survive_an_empty_restart() {
         check_recovery(&["java", "go", "php"]);
+    }
+
+    #[test]
+    fn the_locks_of_java_go_and_php_libraries_have_no_second_holder_after_a_double_failure() {
+        check_double_failure(&["java", "go", "php"]);
     }
 
     #[test]

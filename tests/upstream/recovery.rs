@@ -17,6 +17,7 @@ mod key_states;
 mod late_nodes;
 mod left_out;
 mod libraries;
+mod library_guard;
 mod library_locks;
 mod load;
 mod lossy_moves;

@@ -461,6 +461,8 @@ settings! {
         set_acquires: bool = false;
         /// Which locks are restored after a failover: expiring, all or none; empty means expiring, or all with set_acquires.
         reclaim: Option<RuleReclaim> = None;
+        /// Whether a library's lock is protected like a native one, and so is refused during a restart guard.
+        restart_guard: bool = true;
         /// JSON pointer to the owner in a lock's value, such as "/Pull/URL"; the rest of the value is never shown.
         owner: Option<String> = None;
         /// Default priority: low, normal, high or critical.

@@ -52,7 +52,7 @@ impl HealthReport {
         let guard = guard.map(|RestartGuard { left_ms, slot_count, until }| {
             let place = slot_count.map(|count| format!(" in {count} slots")).unwrap_or_default();
             let message = format!(
-                "a master may have lost locks that no running node knows, so no LOCK.* lock is granted{place} until {until} \
+                "a master may have lost locks that no running node knows, so no lock is granted{place} until {until} \
                  (another {} s); if no holder is left, run '{END_GUARD_COMMAND}'",
                 left_ms.div_ceil(1000)
             );

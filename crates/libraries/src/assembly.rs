@@ -44,6 +44,7 @@ impl Libraries {
             stream: stream.clone(),
             wait_queues: wait_queues.clone(),
             waiters: calls.waiters.clone(),
+            confirmation: queues.confirmation.clone(),
         });
         let adoption = Arc::new(Adoption {
             node: node.clone(),

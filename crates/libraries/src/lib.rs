@@ -4,8 +4,9 @@
 //! what it has done to the lock ([`forwarded`]). [`set_nx`] takes a `SET NX` through the wait queues. The decisions are in [`logic`].
 //!
 //! It promises that a library gets only replies that Redis could have given, that a client's script runs at most once, and that a write to a
-//! lock is recorded for recovery before its client hears of it.
+//! lock is recorded for recovery and confirmed before its client hears of it.
 
+mod admission;
 mod assembly;
 pub mod detection;
 pub mod fair;

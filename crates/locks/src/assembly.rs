@@ -171,7 +171,7 @@ impl Tables {
 
 /// What drives the queues and renews leases.
 pub struct Queues {
-    confirmation: Arc<LeaseConfirmation>,
+    pub confirmation: Arc<LeaseConfirmation>,
     renewals: Arc<Renewals>,
     pub deadlocks: Arc<DeadlockDetector>,
     pub queue_driver: Arc<QueueDriver>,

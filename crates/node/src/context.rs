@@ -7,6 +7,7 @@ use lockgate_store::{LeaseRegistry, Store};
 use lockgate_telemetry::events::EventHub;
 use lockgate_upstream::confirmation::MasterConfirmation;
 
+use crate::client_addresses::ClientAddresses;
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
 use crate::peers::{LocalNode, Membership, PeerRpc};
@@ -25,6 +26,7 @@ pub struct Node {
     pub events: Arc<EventHub>,
     pub tasks: Arc<BackgroundTasks>,
     pub sessions: Sessions,
+    pub client_addresses: ClientAddresses,
     pub compatibility: Arc<UpstreamCompatibility>,
     pub master_confirmation: Arc<MasterConfirmation>,
 }
@@ -42,6 +44,7 @@ impl Node {
             rpc: Arc::new(PeerRpc::new(clock.clone(), membership.clone())),
             tasks: Arc::default(),
             sessions: Sessions::default(),
+            client_addresses: ClientAddresses::default(),
             compatibility: Arc::default(),
             master_confirmation: Arc::new(confirmation.with_exclusive_majority(settings.is_strict())),
             clock,

@@ -6,6 +6,7 @@
 //! It promises that a message from a peer is authentic and no replay, and that a request to a peer ends in time. It does not promise that a
 //! message arrives, so nothing above it may depend on one for safety.
 
+pub mod client_addresses;
 pub mod clock;
 pub mod compatibility;
 mod context;

@@ -132,7 +132,11 @@ pub fn build_shared_state(
 ) -> Arc<SharedState> {
     let clock = locks.clock.clone();
     let lock_service = LockService::new(locks);
-    let registry = ClientRegistry::new(config.limits.connections, config.limits.connections_per_address);
+    let registry = ClientRegistry::new(
+        config.limits.connections,
+        config.limits.connections_per_address,
+        Arc::downgrade(&lock_service),
+    );
     let clients = registry.clone();
     lock_service.sessions().set_lookup(move |id| clients.state_of(id));
     let acl_accounts = AclAccounts::from_config(config, clock, &registry);

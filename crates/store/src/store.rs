@@ -610,7 +610,7 @@ impl Store {
                 }
                 Ok((&*script::IMPORT, args))
             };
-            let (reply, receipt) = self.script_runner.run_admitted(caller, (key, Access::NativeGrant), encode).await?;
+            let (reply, receipt) = self.script_runner.run_admitted(caller, (key, Access::GuardedGrant), encode).await?;
             let Some(fence) = parse_imported_fence(&reply?)? else { return Ok(ImportOutcome::KeyExists) };
             let grant = lock.to_grant(self.node(), fence);
             let recorder = self.script_runner.recorder(&receipt);

@@ -123,6 +123,7 @@ export class Detail {
       : told.held
       ? [[told.owners.length > 1 ? plural(told.owners.length, 'holder') : 'Holder', told.owners.map((owner) => h('p', {}, h('bdi', {}, shown(owner))))],
         ['Client', told.client ? h('bdi', {}, shown(told.client)) : 'unknown (not taken through a running node)'],
+        ...(told.client_gone ? [['Client is gone', h('b.bad', {}, `no connection from its address for ${ticking(told.client_gone)}`)]] : []),
         ['Client name', h('bdi', {}, shown(told.client_name) || '–')], ['User', h('bdi', {}, shown(told.user) || '–')],
         ['Held for', told.acquired_at ? `${ticking(ageOf(told.acquired_at))}, since ${clockTime(told.acquired_at)}` : 'unknown'],
         ['Lease left', told.ttl < 0 ? h('b.bad', {}, 'no expiry: stays locked if the holder crashes') : ticking(told.ttl)],

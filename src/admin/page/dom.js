@@ -87,9 +87,10 @@ export function clockTime(unixMs) {
 }
 
 /** The connection behind a holder or a waiter, such as `billing (app@10.0.0.7:51234)`. The user `default` identifies nobody. */
-export function clientShown({ client, client_name: name, user }) {
+export function clientShown({ client, client_name: name, user, client_gone: goneMs }) {
   const origin = [user === 'default' ? '' : user, client].filter(Boolean).map(shown).join('@');
-  return name && origin ? `${shown(name)} (${origin})` : shown(name) || origin;
+  const who = name && origin ? `${shown(name)} (${origin})` : shown(name) || origin;
+  return goneMs ? `gone for ${ticking(goneMs)}: ${who}` : who;
 }
 
 export function bytes(count) {

@@ -22,10 +22,11 @@ export async function showFreezes(db, onChange) {
 
 function freezeShown({ match, reason, user, since, ttl }, db, onChange) {
   const until = ttl < 0 ? '' : `, until ${clockTime(nodeNow() + ttl)}`;
+  const passes = /^[^*?[]{3}/.test(shown(match)) ? '' : '; locks of libraries that are not detected yet pass';
   const thaw = () => change('DELETE', `db=${db}&match=${encoded(match)}`, onChange);
   return h('div.banner.freeze', { 'data-state': 'degraded' },
     h('p', {}, h('bdi', {}, shown(match)), ' is frozen: ', h('bdi', {}, shown(reason)),
-      h('small', {}, 'by ', h('bdi', {}, shown(user)), ` since ${clockTime(since)}${until}`)),
+      h('small', {}, 'by ', h('bdi', {}, shown(user)), ` since ${clockTime(since)}${until}${passes}`)),
     h('button.quiet', { type: 'button', 'aria-label': `Thaw ${shown(match)}`, click: thaw }, 'Thaw'));
 }
 

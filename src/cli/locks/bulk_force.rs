@@ -1,4 +1,4 @@
-//! `lockgate locks force --owner` and `--match`: lists the holds, asks, and ends those that are still the same.
+//! `lockgate locks force --owner`, `--client` and `--match`: lists the holds, asks, and ends those that are still the same.
 
 use std::io::{self, Write};
 
@@ -25,7 +25,18 @@ pub(super) trait HoldSource {
 }
 
 /// Frees nothing unless the list is complete, and stops at the first error.
-pub(super) fn force_matching<S: HoldSource>(source: &mut S, filter: &LockFilter, is_confirmed: bool) -> CliResult {
+pub(super) fn force_matching<S: HoldSource>(
+    source: &mut S,
+    (filter, client): (&LockFilter, Option<&str>),
+    is_confirmed: bool,
+) -> CliResult {
+    match client {
+        Some("") => return Err(usage_error("--client is empty, perhaps from an unset variable; name a client")),
+        Some(_) if !S::IS_NODE => {
+            return Err(usage_error("only a node knows its clients; use --connect, not --upstream"));
+        }
+        _ => {}
+    }
     if [&filter.owner, &filter.pattern].into_iter().flatten().any(String::is_empty) {
         return Err(usage_error(
             "--owner or --match is empty, perhaps from an unset variable; name an owner or a pattern",
@@ -35,6 +46,7 @@ pub(super) fn force_matching<S: HoldSource>(source: &mut S, filter: &LockFilter,
     if let Some(wanted) = &filter.owner {
         holds.retain(|hold| owner_matches(&source.shown_owner(&hold.record), wanted.as_bytes()));
     }
+    holds.retain(|hold| client.is_none_or(|wanted| hold.client.matches(wanted)));
     if holds.is_empty() {
         let hint = "; --owner takes a name as 'locks list' shows it, or its leading parts, such as HOST:PID";
         return print(&format!("no held lock matches{}\n", if filter.owner.is_some() { hint } else { "" }));

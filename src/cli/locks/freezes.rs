@@ -11,12 +11,18 @@ use crate::cli::fields::{map_bytes, map_u64, reply_to_json};
 use crate::cli::output::{CliResult, fail, print, print_json};
 use crate::cli::table::{format_duration_ms, format_table, format_utc};
 use lockgate_core::text::escape;
+use lockgate_store::freezes::Freeze;
 
 pub(super) fn freeze(node: &mut NodeLocks<'_>, pattern: &str, reason: &str, ttl: Option<Duration>) -> CliResult {
     let ttl_ms = ttl.map(|ttl| ttl.as_millis().to_string());
     let mut args = vec![b"LOCK.FREEZE", pattern.as_bytes(), reason.as_bytes()];
     args.extend(ttl_ms.iter().flat_map(|ms| [b"TTL", ms.as_bytes()]));
     node.call(&args)?;
+    if !Freeze::is_naming_pattern(pattern.as_bytes()) {
+        eprintln!(
+            "note: a library's lock that is not detected yet passes this freeze; to stop that too, begin the pattern with three literal characters"
+        );
+    }
     print(&format!("{}: frozen\n", escape(pattern)))
 }
 

@@ -80,8 +80,8 @@ fn run_on_upstream(config: &Config, command: &LocksCommand) -> CliResult {
             "not supported on a quorum; use 'locks force --connect URL', or send LOCK.ACQUIRE to a running Lockgate",
         )),
         LocksCommand::Import { file } => own_node::import_directly(import::open_input(file.as_deref())?, config, db),
-        LocksCommand::Force { keys, filter, yes } if keys.is_empty() => {
-            bulk_force::force_matching(&mut DirectHolds::new(locks)?, filter, *yes)
+        LocksCommand::Force { keys, filter, client, yes } if keys.is_empty() => {
+            bulk_force::force_matching(&mut DirectHolds::new(locks)?, (filter, client.as_deref()), *yes)
         }
         LocksCommand::Force { keys, .. } if db == config.upstream.db() => locks.force(keys, &masters),
         LocksCommand::Force { keys, .. } => locks.force(keys, &connect(config.upstream.db())?),
@@ -118,8 +118,8 @@ fn run_through_node(sources: &ConfigSources, connect: &ConnectArgs, command: &Lo
         LocksCommand::Forget { family } => forget::forget(&mut node, family),
         LocksCommand::EndGuard { yes } => end_guard::end_guard(&mut node, *yes),
         LocksCommand::Freezes { json } => freezes::print_freezes(&mut node, *json),
-        LocksCommand::Force { keys, filter, yes } if keys.is_empty() => {
-            bulk_force::force_matching(&mut node, filter, *yes)
+        LocksCommand::Force { keys, filter, client, yes } if keys.is_empty() => {
+            bulk_force::force_matching(&mut node, (filter, client.as_deref()), *yes)
         }
         LocksCommand::Force { keys, .. } => node.force(keys),
         LocksCommand::History(options) => history::print_history(&mut node, options),

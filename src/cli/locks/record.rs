@@ -125,7 +125,7 @@ impl LockRecord {
         const KNOWN_FIELDS: [&str; 10] =
             ["key", "owner", "ttl_ms", "fence", "priority", "meta", "acquired_at", "mode", "limit", "permits"];
         // `locks list --json` prints these too.
-        const IGNORED_FIELDS: [&str; 4] = ["waiters", "client", "client_name", "user"];
+        const IGNORED_FIELDS: [&str; 5] = ["waiters", "client", "client_name", "user", "client_gone"];
         let is_unknown = |name: &&String| !KNOWN_FIELDS.iter().chain(&IGNORED_FIELDS).any(|known| known == name);
         if let Some(unknown) = object.keys().find(is_unknown) {
             bail!("has an unknown field '{unknown}'; the fields are {}", KNOWN_FIELDS.join(", "));

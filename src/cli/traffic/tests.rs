@@ -257,6 +257,17 @@ fn a_key_of_any_type_that_is_taken_in_turns_is_a_lock() {
         (&*by_script("SADD k:1 x"), KeyType::Set),
         (&by_script("RPUSH k:1 x"), KeyType::List),
         (&by_script("HSET k:1 owner x"), KeyType::Hash),
+        // A re-entrant lock whose token is a serial number, and a lock whose script draws that number.
+        (
+            "a: EVALSHA f 1 k:1 7\n lua: EXISTS k:1\n lua: HINCRBY k:1 7 1\n lua: PEXPIRE k:1 60000\n b: EVALSHA f 1 k:1 8\n \
+             lua: EXISTS k:1\n a: EVALSHA g 1 k:1 7\n lua: HINCRBY k:1 7 -1\n lua: DEL k:1",
+            KeyType::Hash,
+        ),
+        (
+            "a: EVALSHA f 1 k:1\n lua: EXISTS k:1\n lua: HSET k:1 owner 7\n lua: PEXPIRE k:1 60000\n b: EVALSHA f 1 k:1\n \
+             lua: EXISTS k:1\n a: EVALSHA g 1 k:1 7\n lua: HGET k:1 owner\n lua: DEL k:1",
+            KeyType::Hash,
+        ),
         ("a: HSETNX k:1 owner x\n a: EXPIRE k:1 60\n b: HSETNX k:1 owner y\n a: DEL k:1", KeyType::Hash),
         ("a: ZADD k:1 NX 5 held\n a: EXPIRE k:1 60\n b: ZADD k:1 NX 6 held\n a: ZREM k:1 held", KeyType::SortedSet),
     ] {

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 
+use lockgate_core::decimal::parse_decimal;
 use lockgate_core::hash::stable_hash;
 use lockgate_resp::commands::lock_scripts::script_digest;
 use lockgate_resp::protocol::args::is_one_of;
@@ -28,6 +29,10 @@ struct Hold {
     taker: Caller,
     /// The hash of the member that was added.
     member: u64,
+    /// A number that the taker has stored, and that was not among its arguments.
+    serial: Option<u64>,
+    /// The later calls that equal the taker's.
+    repeat_count: u64,
     since_us: u64,
     until_us: Option<u64>,
 }
@@ -43,6 +48,8 @@ struct Caller {
 struct Addition {
     key_type: KeyType,
     member: u64,
+    /// The first number among the member and its value.
+    number: Option<u64>,
     /// It changes nothing if the key has that member.
     is_if_absent: bool,
 }
@@ -55,10 +62,19 @@ struct Effect {
     until_us: Option<u64>,
 }
 
+impl Effect {
+    /// A re-entrant lock counts its holder down before it removes it.
+    fn record_removal(&mut self) {
+        (self.has_removed, self.addition) = (true, None);
+    }
+}
+
 #[derive(Default)]
 pub(super) struct TurnTaking {
     by_key: HashMap<Vec<u8>, KeyTurns>,
     caller: Caller,
+    /// Those of the current call's arguments that are numbers.
+    numbers: Vec<u64>,
     called_at_us: u64,
     effects: HashMap<Vec<u8>, Effect>,
 }
@@ -72,7 +88,8 @@ fn to_addition(command: &[u8], rest: &[&[u8]]) -> Option<Addition> {
         (b"LPUSH" | b"RPUSH", [element]) => (KeyType::List, element, false),
         _ => return None,
     };
-    Some(Addition { key_type, member: stable_hash(&[member]), is_if_absent })
+    let number = parse_decimal(member).or_else(|| parse_decimal(rest.last()?));
+    Some(Addition { key_type, member: stable_hash(&[member]), number, is_if_absent })
 }
 
 impl TurnTaking {
@@ -87,10 +104,11 @@ impl TurnTaking {
                 None => stable_hash(&[if is_script { key } else { command }]),
             };
             (self.caller, self.called_at_us) = (Caller { callee, arguments: stable_hash(rest) }, line.timestamp_us);
+            self.numbers = rest.iter().filter_map(|argument| parse_decimal(argument)).collect();
         }
         if matches!(*command, b"DEL" | b"UNLINK") {
             for key in args[1..].iter().filter(|key| self.by_key.contains_key(**key)) {
-                self.effects.entry(key.to_vec()).or_default().has_removed = true;
+                self.effects.entry(key.to_vec()).or_default().record_removal();
             }
             return;
         }
@@ -103,7 +121,7 @@ impl TurnTaking {
         let effect = self.effects.entry(key.to_vec()).or_default();
         effect.addition = effect.addition.or(addition);
         match (*command, rest) {
-            (b"HDEL" | b"SREM" | b"SPOP" | b"ZREM" | b"LREM" | b"LPOP" | b"RPOP", _) => effect.has_removed = true,
+            (b"HDEL" | b"SREM" | b"SPOP" | b"ZREM" | b"LREM" | b"LPOP" | b"RPOP", _) => effect.record_removal(),
             (b"EXPIRE" | b"PEXPIRE" | b"EXPIREAT" | b"PEXPIREAT", [number, ..]) => {
                 effect.until_us = expiry_us(command, number, line.timestamp_us);
             }
@@ -114,7 +132,7 @@ impl TurnTaking {
     pub(super) fn record_call_end(&mut self) {
         for (name, effect) in self.effects.drain() {
             if self.by_key.len() < MAX_TRACKED_KEYS || self.by_key.contains_key(&name) {
-                self.by_key.entry(name).or_default().apply(&effect, self.caller, self.called_at_us);
+                self.by_key.entry(name).or_default().apply(&effect, (self.caller, &self.numbers), self.called_at_us);
             }
         }
     }
@@ -129,23 +147,29 @@ impl TurnTaking {
 }
 
 impl KeyTurns {
-    fn apply(&mut self, effect: &Effect, caller: Caller, at_us: u64) {
+    fn apply(&mut self, effect: &Effect, (caller, numbers): (Caller, &[u64]), at_us: u64) {
         self.hold.take_if(|hold| hold.until_us.is_some_and(|until_us| until_us <= at_us));
         if effect.has_removed
             && let Some(hold) = self.hold.take()
         {
             self.usage.releases += 1;
+            // Only a holder knows the number that its script has drawn, so the calls that left the key as it was were refused.
+            if hold.serial.is_some_and(|serial| numbers.contains(&serial)) {
+                self.usage.acquire_attempts += hold.repeat_count;
+            }
             self.usage.hold_times_us.push(at_us.saturating_sub(hold.since_us));
         }
         let token = caller.arguments.to_le_bytes();
         match (&self.hold, effect.addition) {
             (None, None) => {}
-            (None, Some(Addition { key_type, member, .. })) => {
+            (None, Some(Addition { key_type, member, number, .. })) => {
                 self.key_type = key_type;
                 self.usage.acquire_attempts += 1;
                 self.usage.acquire_count += 1;
                 self.usage.retries.record_grant(&token);
-                self.hold = Some(Hold { taker: caller, member, since_us: at_us, until_us: None });
+                let serial = number.filter(|number| !numbers.contains(number));
+                self.hold =
+                    Some(Hold { taker: caller, member, serial, repeat_count: 0, since_us: at_us, until_us: None });
             }
             (Some(hold), Some(addition)) if !addition.is_if_absent || addition.member != hold.member => {
                 self.is_shared |= caller != hold.taker;
@@ -157,7 +181,9 @@ impl KeyTurns {
                 self.usage.acquire_attempts += 1;
                 self.usage.retries.record_refusal(&token, at_us);
             }
-            (Some(_), _) => {}
+            (Some(_), _) => {
+                self.hold.iter_mut().for_each(|hold| hold.repeat_count += u64::from(caller == hold.taker));
+            }
         }
         if let Some((hold, until_us)) = self.hold.as_mut().zip(effect.until_us) {
             self.leased_holds += u64::from(hold.until_us.replace(until_us).is_none());

@@ -18,7 +18,7 @@ cases! {
 }
 
 /// One valid call of each lock command.
-const ONE_CALL_PER_COMMAND: [&str; 36] = [
+const ONE_CALL_PER_COMMAND: [&str; 37] = [
     "LOCK.ACQUIRE k ann",
     "LOCK.PRIORITY k ann high",
     "LOCK.RELEASE k ann",
@@ -36,6 +36,7 @@ const ONE_CALL_PER_COMMAND: [&str; 36] = [
     "LOCK.HOLDERS k",
     "LOCK.OBSERVE k 0",
     "LOCK.POLL",
+    "LOCK.IMPORT k ann TTL 5000",
     "LOCK.FREEZE other:* reason",
     "LOCK.THAW other:*",
     "LOCK.FORGET other:*",

@@ -99,7 +99,8 @@ fn a_late_extension_on_another_node_is_an_overrun(fixture: &Fixture) {
 
 fn a_late_release_of_a_library_is_an_overlap(fixture: &Fixture) {
     let [mut ann, mut bob] = fixture.nodes().map(|node| node.client());
-    ann.run("SET lock:1 a NX PX 50");
+    // The first lease of a node can end while the node announces it.
+    eventually("the lock is granted", || (!ann.run("SET lock:1 a NX PX 50").is_error("UNAVAILABLE")).then_some(()));
     eventually("the lease ends", || (bob.run("SET lock:1 b NX PX 60000") != Reply::Nil).then_some(()));
     assert_eq!(ann.run_args(&["EVAL", RELEASE_SCRIPT, "1", "lock:1", "a"]), Reply::Int(0));
     let event = await_event(&mut bob, "lock:1", "overlap");

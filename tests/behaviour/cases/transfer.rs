@@ -3,7 +3,7 @@
 use lockgate_testkit::Reply;
 
 use super::renewal::read_lock_lost;
-use crate::exclusions::ATOMIC_HAND_OVER;
+use crate::exclusions::{ATOMIC_HAND_OVER, IMPORT};
 use crate::fixture::Fixture;
 
 cases! {
@@ -12,6 +12,21 @@ cases! {
     a_lock_of_set_nx_can_be_transferred_and_data_cannot,
     a_forced_lock_goes_to_the_next_in_line_and_its_holder_is_told.in_one_slot(),
     a_force_with_an_owner_ends_only_that_hold,
+    an_import_creates_a_hold_as_it_is_described_unless_there_is_no_room.except(IMPORT),
+}
+
+fn an_import_creates_a_hold_as_it_is_described_unless_there_is_no_room(fixture: &Fixture) {
+    let mut client = fixture.client();
+    assert_eq!(client.run("LOCK.IMPORT job ann TTL 60000 FENCE 17 SINCE 5000 PRIORITY high META note"), Reply::Int(17));
+    let info = client.run("LOCK.INFO job");
+    assert_eq!(["owner", "priority", "meta"].map(|name| info.field(name).text()), ["ann", "high", "note"]);
+    assert_eq!(["fence", "acquired_at"].map(|name| info.field(name).int()), [17, 5000]);
+    assert_eq!(client.run("LOCK.IMPORT job bob TTL 60000 SHARED"), Reply::Nil);
+    client.run("LOCK.IMPORT readers ann TTL 60000 SHARED").int();
+    client.run("LOCK.IMPORT pool ann TTL 60000 LIMIT 3 PERMITS 2").int();
+    assert_eq!(client.run("LOCK.IMPORT pool bob TTL 60000 LIMIT 3 PERMITS 2"), Reply::Nil);
+    assert_eq!(client.run("LOCK.IMPORT lock:1 token PLAIN TTL 60000"), Reply::Int(0));
+    assert_eq!(client.run("GET lock:1").text(), "token");
 }
 
 fn a_transfer_gives_the_lock_to_another_under_a_new_fence(fixture: &Fixture) {

@@ -1,6 +1,7 @@
 """Every library of lock_libraries/libraries.toml holds a lock while Redis restarts empty. Nobody else gets it, and its holder can release it.
 
-The script prints "holding". Its caller then restarts Redis, and answers with a line.
+The script prints "holding". Its caller then restarts Redis, and answers with a line. With --double-failure the caller also kills the first
+node, and each library holds a second lock, with a lease that is too short to be copied.
 """
 
 import argparse
@@ -11,11 +12,12 @@ from pathlib import Path
 
 from lock_libraries import table
 from lock_libraries.deployment import Deployment, add_port_arguments
-from lock_libraries.driver import RUST_DRIVER, Drivers
+from lock_libraries.driver import RUST_DRIVER, DriverError, Drivers
 from lock_libraries.scenarios.calls import warm_up
 from lock_libraries.trial import Failure, Trial, expect
 
 TIMEOUT_S = 60
+GUARDED_LEASE_MS = 60_000
 
 
 @contextlib.asynccontextmanager
@@ -51,9 +53,34 @@ async def restart_empty(deployment):
 
 
 async def answers(node):
-    with contextlib.suppress(Exception):
+    try:
         return await node.client.execute_command("LOCK.ACQUIRE", f"recovered:{node.port}", "test")
-    return False
+    except Exception as error:  # noqa: BLE001 - the node may be down or recovering
+        return "restart guard" in str(error)
+
+
+async def meet_guard(trial):
+    """Returns a rival that has tried to take a lock which Redis has lost."""
+    rival = await trial.open(trial.ports[1], GUARDED_LEASE_MS)
+    if trial.library.has_try_lock:
+        trial.step = "the refusal of a rival"
+        with contextlib.suppress(DriverError):
+            expect(not await trial.try_lock(rival), f"{trial.key} is granted during the guard")
+    return rival
+
+
+async def check_guarded(deployment, lost):
+    async with asyncio.timeout(TIMEOUT_S):
+        rivals = await asyncio.gather(*(meet_guard(trial) for trial, _ in lost))
+    await deployment.nodes[1].client.execute_command("LOCK.ENDGUARD")
+    for node in deployment.nodes:
+        while (await node.client.execute_command("LOCK.HEALTH"))[b"grant_obstacle"]:
+            await asyncio.sleep(0.02)
+    for (trial, holders), rival in zip(lost, rivals, strict=True):
+        for holder in holders:
+            trial.forget(holder)
+        async with explain_timeout(trial):
+            expect(await trial.wait(rival), f"{trial.key} is not granted after the guard")
 
 
 async def check_restored(trial, holders, tokens):
@@ -77,7 +104,15 @@ async def check(libraries, options):
                 async with explain_timeout(trial):
                     holders = await take(trial, readers)
                 held.append((trial, holders, await trial.route.stored_tokens(trial.key)))
+        lost = []
+        for library in libraries if options.double_failure else []:
+            trial = await stack.enter_async_context(Trial(library, drivers, deployment, deployment.fair))
+            async with explain_timeout(trial):
+                await warm_up(trial)
+                lost.append((trial, await trial.take_all_permits(trial.ports[0], GUARDED_LEASE_MS)))
         await asyncio.wait_for(restart_empty(deployment), TIMEOUT_S)
+        if lost:
+            await check_guarded(deployment, lost)
         for trial, holders, tokens in held:
             async with explain_timeout(trial):
                 await check_restored(trial, holders, tokens)
@@ -89,6 +124,7 @@ def main():
     add_port_arguments(parser)
     parser.add_argument("--driver", nargs="+", choices=table.LANGUAGES, required=True)
     parser.add_argument("--rust-driver", type=Path, default=RUST_DRIVER)
+    parser.add_argument("--double-failure", action="store_true")
     options = parser.parse_args()
     # A library that tracks its keys gives its lock up when it loses its connection, on Redis too.
     libraries = [library for library in table.load() if library.driver in options.driver and library.waiters != "passthrough"]

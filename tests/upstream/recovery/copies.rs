@@ -152,10 +152,16 @@ fn assert_imports_are_restored(topology: UpstreamKind, failure: Failure) {
     deployment.upstream.stop_replication();
     assert!(try_import(&key("direct"), &["--upstream", &deployment.upstream.url()]));
     assert!(try_import(&key("through"), &["--connect", &format!("redis://{}", deployment.nodes[0].addr())]));
+    let mut client = deployment.client(0);
+    let fence = client.acquire_for_a_minute("again", "ann");
+    client.release("again", "ann");
+    assert_eq!(client.run(&format!("LOCK.IMPORT {} ann TTL 60000 FENCE {fence}", key("again"))), Reply::Int(fence));
+    assert_eq!(client.run(&format!("LOCK.IMPORT {} token PLAIN TTL 60000", key("plain"))), Reply::Int(0));
     deployment.upstream.fail(failure);
     let mut client = deployment.client(1);
     ask_until_decided(&mut client, &key("free")).unwrap();
-    ["direct", "through"].into_iter().for_each(|name| client.assert_held(name, "ann"));
+    ["direct", "through", "again"].into_iter().for_each(|name| client.assert_held(name, "ann"));
+    assert_eq!(client.get("plain").text(), "token");
 }
 
 #[test]

@@ -88,13 +88,14 @@ pub(super) fn find_hiding_rules(rules: &[RuleConfig]) -> Vec<Option<usize>> {
     hiding_rules
 }
 
-/// Whether `rule` has its full effect even behind a rule that detects. There it still declares its keys, and its `reclaim`, `set_acquires`
-/// and `owner` apply. Calling all other keys data still turns the default rules off.
+/// Whether `rule` has its full effect even behind a rule that detects. There it still declares its keys, and its `reclaim`,
+/// `restart_guard`, `set_acquires` and `owner` apply. Calling all other keys data still turns the default rules off.
 fn works_behind_detection(rule: &RuleConfig) -> bool {
     let effective = RuleConfig {
         fair: rule.fair,
         detect: rule.detect,
         reclaim: rule.reclaim,
+        restart_guard: rule.restart_guard,
         set_acquires: rule.set_acquires,
         owner: rule.owner.clone(),
         ..RuleConfig::for_pattern(&rule.pattern)

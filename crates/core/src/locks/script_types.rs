@@ -63,12 +63,6 @@ impl ValueSpec {
             ValueSpec::SetNx { .. } => None,
         }
     }
-
-    /// The lease of a `LOCK.*` hold; `None` for a library's lock.
-    #[inline]
-    pub fn fenced_lease_ms(&self) -> Option<u64> {
-        self.lease_ms().filter(|_| !self.is_set_nx())
-    }
 }
 
 /// A waiter that a script may grant the lock to.

@@ -1,10 +1,11 @@
-//! Copies of the `LOCK.*` leases that are too long for a restart guard to wait out. A peer keeps the record under the same number, and
+//! Copies of the leases that are too long for a restart guard to wait out. A peer keeps the record under the same number, and
 //! restores it like its own.
 
 use super::entry::{Copying, Entry, Role};
 use super::ledger::Ledger;
 use super::permit::SHORT_LEASE_MAX_MS;
 use super::record::{KeyState, NO_EXPIRY, Origin};
+use super::unprotected::Unprotected;
 use crate::domain::{LockKey, MonotonicTime};
 use crate::value::LockValue;
 
@@ -26,15 +27,18 @@ impl LeaseCopy {
     fn of(entry: &Entry, now: MonotonicTime) -> Option<LeaseCopy> {
         let key = entry.key();
         let released_fence = entry.released_fence;
-        if entry.is_lease() && entry.until > now && entry.fence() > 0 {
+        if entry.is_lease() && entry.until > now && !entry.value().is_empty() {
             let left_ms = (entry.until != NO_EXPIRY).then(|| entry.until.micros_since(now).div_ceil(1000));
             let number = entry.number;
             let position = entry.position;
             let value = entry.value().to_vec();
             return Some(LeaseCopy { key, number, position, released_fence, value, left_ms });
         }
-        let number = entry.absent_at;
-        let position = if entry.role == Role::Absent { entry.position } else { 0 };
+        // The key may hold data now, which is not sent.
+        let is_replaced =
+            matches!(entry.omitted, Some(Unprotected::Rule | Unprotected::Size)) && entry.role != Role::Absent;
+        let number = if is_replaced { entry.number } else { entry.absent_at };
+        let position = if is_replaced || entry.role == Role::Absent { entry.position } else { 0 };
         (number > 0).then(|| LeaseCopy { key, number, position, released_fence, value: Vec::new(), left_ms: None })
     }
 
@@ -47,11 +51,16 @@ impl LeaseCopy {
 }
 
 impl KeyState<'_> {
-    /// Whether this is a `LOCK.*` hold whose lease has to be copied.
     #[inline]
     pub fn is_long_lease(&self) -> bool {
-        matches!(self, KeyState::Present { content: Ok(value), left_ms }
-            if left_ms.is_none_or(|left_ms| left_ms > SHORT_LEASE_MAX_MS) && LockValue::parse(value).is_some())
+        matches!(self, KeyState::Present { content: Ok(_), left_ms }
+            if left_ms.is_none_or(|left_ms| left_ms > SHORT_LEASE_MAX_MS))
+    }
+
+    /// A library's lock is copied only when its confirmation [requires](Ledger::require_copy) that.
+    #[inline]
+    fn is_native_hold(&self) -> bool {
+        matches!(self, KeyState::Present { content: Ok(value), .. } if LockValue::parse(value).is_some())
     }
 }
 
@@ -64,7 +73,7 @@ impl Ledger {
             Origin::Copy => return Copying::Copy,
             // Each peer checks its copies itself.
             Origin::Check => return before,
-            Origin::Take | Origin::Extension if state.is_long_lease() => Copying::Original,
+            Origin::Take | Origin::Extension if state.is_long_lease() && state.is_native_hold() => Copying::Original,
             _ if !self.entries[at].is_copied() => return before,
             _ if state.is_long_lease() => Copying::Original,
             _ => Copying::Former,
@@ -76,8 +85,7 @@ impl Ledger {
     /// Makes sure that the lease of `key` is queued for the peers, or has been. A check can have overtaken its record.
     pub fn require_copy(&mut self, key: &LockKey) {
         if let Some(at) = self.find(key).filter(|at| !self.entries[*at].is_copied()) {
-            let is_held = |entry: &Entry| entry.is_lease() && entry.fence() > 0;
-            self.update(at, |entry| entry.copying = if is_held(entry) { Copying::Original } else { Copying::Former });
+            self.update(at, |entry| entry.copying = if entry.is_lease() { Copying::Original } else { Copying::Former });
             self.queued_copies.push(at as u32);
         }
     }
@@ -111,12 +119,13 @@ impl Ledger {
         copies.extend(entries.filter_map(|entry| LeaseCopy::of(entry, now)));
     }
 
-    /// The most time that one of this node's own `LOCK.*` leases has left, among the short ones and among the long ones.
+    /// The most time that one of this node's own protected leases has left, among the short ones and among the long ones.
     pub fn longest_leases_ms(&self, now: MonotonicTime) -> [u64; 2] {
         let mut longest = [0; 2];
-        for (_, entry) in
-            self.entries.iter().filter(|(_, entry)| entry.is_lease() && !entry.is_copy() && entry.fence() > 0)
-        {
+        let is_protected =
+            |entry: &Entry| entry.fence() > 0 || (self.rules.policy_of)(entry.key().lock_name()).is_guarded();
+        let own = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_lease() && !entry.is_copy());
+        for entry in own.filter(|entry| is_protected(entry)) {
             let left_ms = entry.until.micros_since(now).div_ceil(1000);
             let longest = &mut longest[usize::from(left_ms > SHORT_LEASE_MAX_MS)];
             *longest = left_ms.max(*longest);

@@ -58,7 +58,7 @@ pub struct Ledger {
     pub(super) queued_copies: Vec<u32>,
     long_count: usize,
     copy_count: usize,
-    rules: RecordRules,
+    pub(super) rules: RecordRules,
     bytes_max: usize,
     lease_count: usize,
     /// The leases without an expiry.

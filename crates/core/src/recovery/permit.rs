@@ -1,4 +1,4 @@
-//! What a lock call asks of the register: whether a `LOCK.*` lease may be acknowledged. The register itself is in `lockgate_recovery`.
+//! What a lock call asks of the register: whether a lease may be acknowledged. The register itself is in `lockgate_recovery`.
 
 use std::fmt::Debug;
 
@@ -99,6 +99,10 @@ pub trait PermitSource: Debug + Send {
     /// The slots in which a guard may be about to begin.
     fn undecided_slots(&self) -> &SlotSet;
     fn grant_stop_in(&self, slot: u16, now: MonotonicTime) -> Option<GrantStop>;
+    /// The [`GrantStop`] for libraries' locks, which know neither eviction nor the longer waits of `failover.strict`.
+    fn library_stop_in(&self, slot: u16, now: MonotonicTime) -> Option<GrantStop>;
+    /// Under `failover.strict`, the longest lease that a bound covers.
+    fn strict_limit_ms(&self) -> Option<u64>;
     /// Whether any slot has a [`GrantStop`].
     fn has_grant_stop(&self, now: MonotonicTime) -> bool;
 }

@@ -106,6 +106,22 @@ pub struct KeyPolicy {
     pub restores: Restores,
     /// Any string in the key is a lock, up to [`SET_LOCK_VALUE_BYTES_MAX`].
     pub is_set_lock: bool,
+    /// Its rule has `restart_guard = false`.
+    pub skips_guard: bool,
+}
+
+impl KeyPolicy {
+    /// Whether a restart guard stops the attempts of libraries on the key.
+    #[inline]
+    pub fn is_guarded(self) -> bool {
+        !self.skips_guard && self.restores != Restores::None
+    }
+
+    /// Whether a library's lease on the key needs a permit. One without an expiry is `u64::MAX` long.
+    #[inline]
+    pub fn protects(self, lease_ms: u64) -> bool {
+        self.is_guarded() && (lease_ms != u64::MAX || self.restores == Restores::All)
+    }
 }
 
 type PolicyLookup = dyn Fn(&[u8]) -> KeyPolicy + Send + Sync;

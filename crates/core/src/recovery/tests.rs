@@ -138,7 +138,7 @@ fn the_log_of_releases_drops_its_oldest_tokens_when_it_is_full() {
 fn a_rule_decides_which_locks_are_restored() {
     for (restores, expiring, lasting) in [(Restores::Expiring, 1, 0), (Restores::All, 1, 1), (Restores::None, 0, 0)] {
         for (left_ms, leases) in [(Some(LEASE_MS), expiring), (None, lasting)] {
-            let policy_of = std::sync::Arc::new(move |_: &[u8]| KeyPolicy { restores, is_set_lock: false });
+            let policy_of = std::sync::Arc::new(move |_: &[u8]| KeyPolicy { restores, ..KeyPolicy::default() });
             let mut node = Ledger::new(1 << 20, RecordRules { policy_of, ..RecordRules::default() });
             let state = KeyState::Present { content: Ok(ANN), left_ms };
             node.record(&key(), Record { number: 10, position: 0, state, origin: Origin::Take }, NOW);

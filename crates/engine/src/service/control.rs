@@ -273,6 +273,14 @@ impl LockService {
         &self.node.sessions
     }
 
+    /// Records that a client at `address` has connected or disconnected.
+    pub fn on_client_connection(&self, address: std::net::IpAddr, is_open: bool) {
+        match is_open {
+            true => self.node.client_addresses.on_connect(address),
+            false => self.node.client_addresses.on_disconnect(address, self.node.clock.now()),
+        }
+    }
+
     pub fn peer_config(&self) -> &PeerConfigSync {
         &self.peer_config
     }

@@ -143,6 +143,10 @@ impl WriteSource for DrySource<'_> {
         self.client.clone()
     }
 
+    fn script_text(&self, _digest: &[u8]) -> Option<Arc<[u8]>> {
+        None
+    }
+
     fn can_refuse_script(&self) -> bool {
         false
     }

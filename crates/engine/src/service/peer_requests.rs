@@ -123,6 +123,9 @@ impl LockService {
             R::FindHolders { locks } => {
                 origin.respond::<query::FindHolders>(inspection.holders.holders_for_peer(locks))
             }
+            R::ClientsGone { addresses } => {
+                origin.respond::<query::ClientsGone>(inspection.holders.gone_clients_for_peer(&addresses))
+            }
             R::KnownLocks { db } => origin.respond::<query::KnownLocks>(inspection.directory.locks_for_peer(db)),
             R::ListLockNames { db, cursor, max } => {
                 origin.respond::<query::ListLockNames>(inspection.directory.page_for_peer(db, cursor, max))

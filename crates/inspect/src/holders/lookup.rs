@@ -55,6 +55,8 @@ pub struct HolderReport {
     pub holder: Option<Holder>,
     /// The Unix time since which all nodes that keep a history have all events of the key.
     pub history_since_us: Option<u64>,
+    /// Only [`HolderLookup::describe_holders`] sets it.
+    pub client_gone_ms: Option<u64>,
 }
 
 impl HolderQuery {
@@ -104,7 +106,7 @@ impl HolderReport {
             has_same_lease,
             lease_end_us,
         });
-        HolderReport { holder, history_since_us: lock.history_since_us.0 }
+        HolderReport { holder, history_since_us: lock.history_since_us.0, client_gone_ms: None }
     }
 }
 
@@ -157,7 +159,7 @@ impl HolderLookup {
             .or_else(|| self.script_holder(query))
             .or_else(|| self.undetected_holder(query))
             .or_else(|| self.protected_holder(query));
-        HolderReport { holder, history_since_us: self.history_since_us(&query.key) }
+        HolderReport { holder, history_since_us: self.history_since_us(&query.key), client_gone_ms: None }
     }
 
     fn script_holder(&self, query: &HolderQuery) -> Option<Holder> {

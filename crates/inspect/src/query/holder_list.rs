@@ -49,7 +49,7 @@ impl HolderList<'_> {
             replies.extend(
                 holds
                     .iter()
-                    .zip(self.holders.find_holders(&queries).await)
+                    .zip(self.holders.describe_holders(&queries).await)
                     .map(|(hold, report)| holder_reply(hold, &self.reader.owner_of(&key, &hold.value), &report)),
             );
         }
@@ -57,7 +57,11 @@ impl HolderList<'_> {
     }
 }
 
-fn holder_reply(hold: &HeldLock, owner: &[u8], HolderReport { holder, .. }: &HolderReport) -> LockReply {
+fn holder_reply(
+    hold: &HeldLock,
+    owner: &[u8],
+    HolderReport { holder, client_gone_ms, .. }: &HolderReport,
+) -> LockReply {
     let fields = LockValue::parse(&hold.value);
     let holder = holder.as_ref();
     let field = |read: fn(LockValue<'_>) -> LockReply| fields.map_or(LockReply::Nil, read);
@@ -77,5 +81,6 @@ fn holder_reply(hold: &HeldLock, owner: &[u8], HolderReport { holder, .. }: &Hol
         user,
         ("priority", field(|fields| bulk(fields.priority.name()))),
         ("node", node.map_or(LockReply::Nil, bulk)),
+        ("client_gone", client_gone_ms.map_or(LockReply::Nil, integer)),
     ])
 }

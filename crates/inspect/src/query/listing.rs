@@ -157,7 +157,7 @@ impl LockListing {
         let lock = DescribedLock::read(&self.store, caller, key, state).await?;
         let queries = [HolderQuery::new(key, lock.held.as_ref())];
         let (((waiters, silent_nodes), mut reports), ()) = join(
-            join(self.waiter_counts.count_waiters(key), self.holders.find_holders(&queries)),
+            join(self.waiter_counts.count_waiters(key), self.holders.describe_holders(&queries)),
             self.store.freezes().wait_until_loaded(),
         )
         .await;
@@ -182,7 +182,7 @@ impl LockListing {
                 args.skips_scan.then(|| self.waiter_counts.list_longest_waits(RPC_LIST_ENTRIES_MAX)),
             );
             let queues = self.waiter_counts.list_queues(RPC_LIST_ENTRIES_MAX);
-            let (queues, waits, reports) = join3(queues, waits, self.holders.find_holders(&queries)).await;
+            let (queues, waits, reports) = join3(queues, waits, self.holders.describe_holders(&queries)).await;
             let mut listed: Vec<_> = found.into_iter().zip(reports).collect();
             let counts = FastMap::from_iter(queues.waiters_by_key.iter().cloned());
             listed.retain(|((key, lock), report)| {
@@ -264,7 +264,7 @@ impl LockListing {
     ) -> Option<((LockKey, DescribedLock), HolderReport)> {
         let state = read_unless_down(&self.clock, caller, self.reader.read_lock_state(caller, &key)).await.ok()?;
         let mut lock = DescribedLock::read(&self.store, caller, &key, state).await.ok()?;
-        let report = self.holders.find_holder(&key, lock.held.as_ref()).await;
+        let report = self.holders.describe_holders(&[HolderQuery::new(&key, lock.held.as_ref())]).await.pop()?;
         match lock.held.as_ref() {
             // A freeze lists its own queues.
             None if self.store.freezes().find(&key).is_some() => return None,
@@ -337,6 +337,7 @@ impl LockListing {
                 "permits",
                 group.filter(|group| group.limit.is_some()).map_or(LockReply::Nil, |group| integer(group.used_permits)),
             ),
+            ("client_gone", report.client_gone_ms.map_or(LockReply::Nil, integer)),
         ];
         info.extend(pointer.map(|pointer| ("owner_pointer", bulk(pointer.as_bytes()))));
         LockReply::Map(info)

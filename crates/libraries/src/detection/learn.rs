@@ -112,6 +112,15 @@ impl LearningCall<'_> {
         }
     }
 
+    /// Learns from a release or an extension that has found none of its `tokens`. It shows a lock if some node has seen one stored.
+    pub fn learn_from_late_call(&self, (name_hash, script): (u64, ScriptDigest), tokens: &[(u8, Arc<[u8]>)]) {
+        for (_, token) in tokens.iter().filter(|(_, token)| is_token(token) && self.is_undetected(token)) {
+            let key_hash = stable_key_hash(self.key.db, &self.key.name);
+            let used = TokenUse { key_hash, token_hash: stable_hash(&[token]), is_release: false, script };
+            self.on_token_used(name_hash, used, true, None);
+        }
+    }
+
     fn on_taken(&self, digest: ScriptDigest, shape: LockScriptShape, token: &Arc<[u8]>, after: &KeyProbe) {
         let until = token_expiry(after, self.sent_at);
         if LibraryProfile::of_key(after).is_none() {

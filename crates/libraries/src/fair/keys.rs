@@ -8,6 +8,7 @@ use std::time::Duration;
 use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel};
 use lockgate_core::fair::is_token;
 use lockgate_locks::call::Waiters;
+use lockgate_locks::confirmation::LeaseConfirmation;
 use lockgate_locks::events::EventStream;
 use lockgate_locks::holds::Holds;
 use lockgate_locks::wait_queues::WaitQueues;
@@ -34,6 +35,7 @@ pub struct FairKeys {
     pub stream: EventStream,
     pub wait_queues: Arc<WaitQueues>,
     pub waiters: Arc<Waiters>,
+    pub confirmation: Arc<LeaseConfirmation>,
 }
 
 impl FairKeys {

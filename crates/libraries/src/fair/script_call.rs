@@ -1,9 +1,10 @@
 //! A call of a lock script. It runs once at most, because a script can do more than take a lock. If it is not the caller's turn, the script
 //! does not run, and the caller gets the reply with which it refuses.
 
+use std::slice;
 use std::sync::Arc;
 
-use futures_util::future::{LocalBoxFuture, OptionFuture, join3};
+use futures_util::future::{LocalBoxFuture, OptionFuture, join3, try_join_all};
 use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel, Resp};
 use lockgate_core::fair::KeyProbe;
 use lockgate_locks::call::StopWaiting;
@@ -22,6 +23,7 @@ use super::keys::FairKeys;
 use super::queue_turn::QueueTurn;
 use super::script_holds::{count_attempt, record_script_holder};
 use super::wake_up::{check_subscribers, watch_waiters};
+use crate::admission::{AttemptForm, LibraryAttempt, STOPPED_LEASE_MS, Stops, Verdict};
 use crate::logic::fair::wake_channel::MessageLibrary;
 use crate::logic::fair::{Contender, RefusalReply, ScriptFacts, Turn, WaitStyle};
 
@@ -66,6 +68,30 @@ impl ScriptAttempt {
             arrived_at: Some(arrived_at),
             turn_changed: None,
         }
+    }
+
+    /// Whether the client was refused before, and has come back.
+    pub fn is_waiting(&self) -> bool {
+        self.contender.first_attempt.is_some()
+    }
+
+    /// Refuses a waiting client during a freeze or a restart guard, which keeps its position. `None` if its refusal is not known.
+    pub fn refuse_while_stopped(
+        &self,
+        fair: &FairKeys,
+        key: &LockKey,
+        client: &Arc<EventClient>,
+    ) -> Option<RefusalReply> {
+        let mut attempt = self.begin(fair, key, client, fair.node.clock.now());
+        let reply = self.refusal_reply(&attempt)?;
+        refuse(&mut attempt, Outcome::NotItsTurn, Some(reply));
+        Some(reply)
+    }
+
+    fn refusal_reply(&self, attempt: &Attempt<'_>) -> Option<RefusalReply> {
+        let known = attempt.read(|contention| contention.refusal_reply(attempt.contender.id.script)).flatten();
+        let of_script = || attempt.fair.table.refusal_reply(&self.script.digest);
+        known.or_else(|| attempt.contender.first_attempt?.reply).or_else(of_script)
     }
 
     /// Records a call that was forwarded at `sent_at`. `after` is the read that followed it, and `has_token` says whether that found the token.
@@ -167,7 +193,7 @@ impl LockScriptCall {
                     refuse(&mut attempt, Outcome::NotItsTurn, Some(reply));
                     Ok(reply.encode(resp, lease_ms))
                 }
-                None => self.run_script(&mut attempt, command, caller, ctx).await,
+                None => self.run_script(&mut attempt, (command, caller), resp, ctx).await,
             };
             watch_waiters(&self.fair, &self.key, &self.attempt.token, self.lease_ms(), &ctx.client_link);
             reply
@@ -218,9 +244,7 @@ impl LockScriptCall {
     }
 
     fn refusal_reply(&self, attempt: &Attempt<'_>) -> Option<RefusalReply> {
-        let known = attempt.read(|contention| contention.refusal_reply(attempt.contender.id.script)).flatten();
-        let of_script = || self.fair.table.refusal_reply(&self.attempt.script.digest);
-        known.or_else(|| attempt.contender.first_attempt?.reply).or_else(of_script)
+        self.attempt.refusal_reply(attempt)
     }
 
     /// Like [`Self::wait_for_turn`] for the script's other keys, on which the call has the position that it has on the first. It is not
@@ -277,8 +301,8 @@ impl LockScriptCall {
     async fn run_script(
         &self,
         attempt: &mut Attempt<'_>,
-        command: &[u8],
-        caller: &LinkCaller,
+        (command, caller): (&[u8], &LinkCaller),
+        resp: Resp,
         ctx: &RequestContext,
     ) -> Result<Vec<u8>, CallError> {
         let service = &ctx.service_link;
@@ -294,23 +318,42 @@ impl LockScriptCall {
         if self.fair.node.store.is_held_back_since(waiting_since) && ctx.client_link.check_abandoned(&self.key) {
             return Err(CallError::Unavailable("the client has left".into()));
         }
+        let keys: Vec<&LockKey> = std::iter::once(&self.key).chain(&self.further_keys).collect();
+        let mut is_grant = true;
+        for key in &keys {
+            let form = AttemptForm::Script(slice::from_ref(&self.attempt.token));
+            let admission = LibraryAttempt { store: &self.fair.node.store, key, stops: Stops::All };
+            match (admission.admit(form, self.attempt.is_waiting(), service).await, self.refusal_reply(attempt)) {
+                (Verdict::Run, _) => {}
+                (Verdict::RunAsHolder, _) => is_grant = false,
+                (Verdict::RefuseAsHeld(_), Some(reply)) => {
+                    refuse(attempt, Outcome::NotItsTurn, Some(reply));
+                    return Ok(reply.encode(resp, STOPPED_LEASE_MS));
+                }
+                (Verdict::RefuseAsHeld(stop) | Verdict::Fail(stop), _) => return Ok(format!("-{stop}\r\n").into()),
+            }
+        }
         let sent_at = self.fair.node.clock.now();
         let reply = caller.call(command.to_vec()).await?;
         let read_at = self.fair.node.clock.now();
         if reply.starts_with(b"-") {
             return Ok(reply);
         }
-        let keys: Vec<&LockKey> = std::iter::once(&self.key).chain(&self.further_keys).collect();
         let reads = store.read_after_attempt(service, &keys, &self.attempt.token, epoch).await?;
-        if let Some(Some(after)) = reads.first() {
+        if let Some(after) = reads.first().and_then(|read| read.after.as_ref()) {
             record_run(attempt, (after, after.has_token(0)), &reply, sent_at);
         }
-        for (key, after) in keys.iter().zip(&reads).skip(1) {
-            if let Some(after) = after.as_ref().filter(|after| after.has_token(0) && after.left_ms.is_some()) {
+        for (key, read) in keys.iter().zip(&reads).skip(1) {
+            if let Some(after) = read.after.as_ref().filter(|after| after.has_token(0) && after.left_ms.is_some()) {
                 record_script_holder(&self.fair, key, (attempt.token, attempt.client), read_at, after);
                 self.fair.record_granted_attempt(key, attempt.token);
             }
         }
+        let confirmation = &self.fair.confirmation;
+        let leases = keys.iter().zip(&reads).filter_map(|(key, read)| Some((*key, read.set_lease_ms?)));
+        let unconfirmed = leases.filter(|(key, lease_ms)| confirmation.is_needed_for_forwarded(key, *lease_ms));
+        let confirmed = try_join_all(unconfirmed.map(|(key, ms)| confirmation.confirm_forwarded(key, ms, is_grant)));
+        confirmed.await.map_err(|why| CallError::Lost(why.to_string()))?;
         Ok(reply)
     }
 }

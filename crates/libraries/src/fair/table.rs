@@ -208,7 +208,7 @@ impl FairTable {
         &self,
         name_hash: u64,
         undetected_family: Option<u64>,
-        now: impl FnOnce() -> MonotonicTime,
+        now: impl Fn() -> MonotonicTime,
         digest: impl FnOnce() -> Option<ScriptDigest>,
     ) -> Option<ScriptFacts> {
         let facts = self.catalog.lock().classify(name_hash, undetected_family, now, digest);

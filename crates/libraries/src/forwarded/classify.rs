@@ -17,6 +17,7 @@ use super::key_use::KeyUse;
 use super::observation::Learning;
 use super::turn::{LockAttempt, decide_turn};
 use crate::detection::{LearningCall, TakeAttempt};
+use crate::logic::detection::only_ends_or_extends;
 use crate::logic::fair::{ScriptFacts, ScriptRole};
 
 /// At most this many of a script's keys after the first are treated as possible locks.
@@ -78,8 +79,17 @@ impl<'a, 'b> Classifier<'a, 'b> {
             && let Some(lease_ms) = set_nx_lease_ms(set_nx.lease, self.context.targets.node.clock.now_unix_ms())
         {
             self.record_attempt(&LockKey::new(self.context.db, name), scope, set_nx.value, None, lease_ms);
+            if self.is_frozen_by_name(name) {
+                return KeyUse::FrozenAttempt { is_set_nx: true };
+            }
         }
         KeyUse::Plain
+    }
+
+    #[inline]
+    fn is_frozen_by_name(&self, name: &[u8]) -> bool {
+        self.context.targets.node.store.freezes().find_named(self.context.db, name).is_some()
+            && self.context.source.rule_for(name).is_some_and(|(_, effect)| effect == RuleEffect::Enforced)
     }
 
     /// A holder that only renews its lock has to be found when the family is detected, however long after its attempt that is.
@@ -122,6 +132,14 @@ impl<'a, 'b> Classifier<'a, 'b> {
         else {
             return KeyUse::Plain;
         };
+        // Redisson's tokens give its scripts away before they are learnt.
+        let may_take_lock = || match script.role {
+            Some((role, _)) => role == ScriptRole::Lock,
+            None => is_script && command.tokens().iter().any(|(_, token)| is_redisson_token(token)),
+        };
+        if scope == KeyScope::Undetected && self.is_frozen_by_name(name) && may_take_lock() {
+            return KeyUse::FrozenAttempt { is_set_nx: false };
+        }
         // A command other than a script takes no lock here. It matters only if it releases a lock that was taken through another node.
         let mut is_sampled =
             script.is_sampled && (is_script || (scope == KeyScope::Undetected && !self.context.membership.is_alone()));
@@ -159,9 +177,22 @@ impl<'a, 'b> Classifier<'a, 'b> {
         let numbers =
             is_script.then(|| command.arguments().filter_map(|(at, arg)| Some((at, parse_decimal(arg)?))).collect());
         let further_keys = if is_script && script.role.is_none() { self.further_keys() } else { Vec::new() };
+        let counts_if_late =
+            is_script && scope == KeyScope::Undetected && script.role.is_none() && self.is_holders_script();
         KeyUse::Learn {
-            learning: Learning { name_hash, digest: script.digest, numbers, further_keys },
+            learning: Learning { name_hash, digest: script.digest, numbers, further_keys, counts_if_late },
             is_string: carried == Some(None),
+        }
+    }
+
+    fn is_holders_script(&self) -> bool {
+        match self.context.command.name() {
+            b"eval" => only_ends_or_extends(self.context.command.callee()),
+            _ => self
+                .context
+                .source
+                .script_text(self.context.command.callee())
+                .is_some_and(|text| only_ends_or_extends(&text)),
         }
     }
 
@@ -211,7 +242,13 @@ impl<'a, 'b> Classifier<'a, 'b> {
                     self.context.targets.detection_table.read_attempts(self.context.db, name, |attempts| {
                         attempts.iter().any(|attempt| self.may_end_attempt(attempt, &script, true)).then_some(())
                     });
-                let learning = Learning { name_hash, digest: script.digest, numbers: None, further_keys: Vec::new() };
+                let learning = Learning {
+                    name_hash,
+                    digest: script.digest,
+                    numbers: None,
+                    further_keys: Vec::new(),
+                    counts_if_late: false,
+                };
                 is_carried.map_or(KeyUse::Plain, |()| KeyUse::Learn { learning, is_string: true })
             }
             _ => KeyUse::Plain,

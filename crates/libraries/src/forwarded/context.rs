@@ -23,6 +23,9 @@ pub trait WriteSource {
 
     fn client(&self) -> Arc<EventClient>;
 
+    /// The text of the script that `EVALSHA` calls by `digest`, if a client has sent it to this node.
+    fn script_text(&self, digest: &[u8]) -> Option<Arc<[u8]>>;
+
     /// Whether the session can answer a lock script without running it.
     fn can_refuse_script(&self) -> bool;
 

@@ -10,6 +10,10 @@ pub(super) enum KeyUse {
     InTurn(Box<LockScriptCall>),
     /// The lock script may also take this key, which is not its first, as a string. The number is the token's argument, as in `Attempt`.
     FurtherKey(u8),
+    /// The command looks like an attempt on a key that is not detected yet, and that a freeze names.
+    FrozenAttempt {
+        is_set_nx: bool,
+    },
     /// The command may show that the key is a lock. `is_string` means that the key is known not to be a hash or sorted set.
     Learn {
         learning: Learning,

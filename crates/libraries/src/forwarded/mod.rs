@@ -1,7 +1,7 @@
 //! The one observer of forwarded writes. Lock libraries take, extend and release their locks with ordinary commands and scripts, which are
 //! forwarded unchanged. `command` finds a command's keys, `classify` says what the command may do to each, and `plan` decides which keys to
 //! read before and after it. `observation` passes the effect that the reads show to the lease registry, the holds, the pollers and
-//! detection. The keys of a command on data are not read.
+//! detection. `protection` admits attempts and confirms leases. The keys of a command on data are not read.
 
 mod classify;
 mod command;
@@ -13,6 +13,7 @@ mod observation;
 mod observer;
 mod own_hold;
 mod plan;
+mod protection;
 mod turn;
 mod writing_scripts;
 
@@ -20,3 +21,4 @@ pub use command::WriteCommand;
 pub use context::WriteSource;
 pub use observation::{EffectTargets, Observation, SentWrite};
 pub use observer::{WriteObserver, WritePlan};
+pub use protection::AdmissionCallers;

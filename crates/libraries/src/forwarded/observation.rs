@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{LocalBoxFuture, try_join_all};
+use futures_util::future::{LocalBoxFuture, OptionFuture, try_join_all};
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyKind, KeyProbe, ScriptDigest};
@@ -29,6 +29,7 @@ use lockgate_upstream::link::{Link, ReplyLoss};
 use lockgate_upstream::router::Router;
 
 use super::command::WriteKind;
+use super::protection::KeyAttempt;
 use super::writing_scripts::WritingScripts;
 use crate::detection::{DetectionTable, Learner, LearningCall};
 use crate::fair::{FairKeys, ScriptAttempt, apply_write, record_script_holder};
@@ -74,6 +75,8 @@ pub(super) struct KeyInterest {
     pub attempt: Option<(usize, Box<ScriptAttempt>)>,
     /// The index of the token with which a lock script may take this key besides its first.
     pub further_token: Option<usize>,
+    /// Set if a freeze or a restart guard can stop the command for this key.
+    pub taking: Option<KeyAttempt>,
     pub learning: Option<Learning>,
     pub grants: GrantAbility,
     /// The hash of the command's script, unless the script is [known to write](WritingScripts).
@@ -91,6 +94,7 @@ impl KeyInterest {
             has_fair_state: false,
             attempt: None,
             further_token: None,
+            taking: None,
             learning: None,
             grants: GrantAbility::Never,
             unproven_script: None,
@@ -105,13 +109,15 @@ pub(super) struct Learning {
     /// The numbers among the arguments of a script.
     pub numbers: Option<Vec<(u8, u64)>>,
     pub further_keys: Vec<LockKey>,
+    /// The text of the script shows a release or an extension, so the call is evidence even if it comes too late.
+    pub counts_if_late: bool,
 }
 
 /// Everything about a command that the store's reads do not need.
-struct Interests {
-    targets: Arc<EffectTargets>,
-    client: Arc<EventClient>,
-    keys: Vec<KeyInterest>,
+pub(super) struct Interests {
+    pub targets: Arc<EffectTargets>,
+    pub client: Arc<EventClient>,
+    pub keys: Vec<KeyInterest>,
     /// The possible tokens, with their indexes among the arguments.
     tokens: Vec<(u8, Arc<[u8]>)>,
     /// The command is of a kind that libraries release with.
@@ -119,8 +125,8 @@ struct Interests {
 }
 
 pub struct Observation {
-    write: ObservedWrite,
-    interests: Interests,
+    pub(super) write: ObservedWrite,
+    pub(super) interests: Interests,
     subject: Subject,
 }
 
@@ -302,7 +308,17 @@ impl Observation {
         let write = Rc::new(write);
         let sent_at = targets.node.clock.now();
         targets.node.store.recovery_store().send_observed((service, link), write.clone(), send, move |outcome| {
-            settle(outcome.map(|effects| interests.apply(&write, &effects, reply().as_deref(), sent_at)).err());
+            let effects = match outcome {
+                Ok(effects) => effects,
+                Err(loss) => return settle(Some(loss)),
+            };
+            interests.apply(&write, &effects, reply().as_deref(), sent_at);
+            match interests.confirmation(&write, &effects) {
+                None => settle(None),
+                Some(confirmation) => interests.targets.node.tasks.spawn(Box::pin(async move {
+                    settle(confirmation.await.err().map(|why| ReplyLoss::Unknown(why.to_string().into())));
+                })),
+            }
         });
     }
 
@@ -342,7 +358,7 @@ pub struct SentWrite {
 
 impl SentWrite {
     /// Reads the keys again once the command has been answered, and applies its effect. Returns `false` if the client must not get the
-    /// reply, because a recovery would not restore that effect.
+    /// reply, because a recovery might not restore that effect.
     pub fn read_after(self, router: &Rc<Router>) -> LocalBoxFuture<'_, bool> {
         let may_only_read = self.observation.may_only_read();
         let SentWrite { observation: Observation { write, interests, subject }, before, sent_at } = self;
@@ -359,7 +375,9 @@ impl SentWrite {
                 true => store.read_after_with(&service, &router.service_reader(db), &write, before).await,
                 false => store.read_after(&service, write.clone(), before).await,
             };
-            effects.map(|effects| interests.apply(&write, &effects, Some(b""), sent_at)).is_ok()
+            let Ok(effects) = effects else { return false };
+            interests.apply(&write, &effects, Some(b""), sent_at);
+            OptionFuture::from(interests.confirmation(&write, &effects)).await.is_none_or(|outcome| outcome.is_ok())
         })
     }
 }
@@ -402,17 +420,7 @@ impl Interests {
                 continue;
             }
             if let (Some(learning), Some(before), Some(reply)) = (&interest.learning, &effect.before, reply) {
-                let further_keys = &learning.further_keys;
-                let call = LearningCall {
-                    learner: &targets.learner,
-                    key,
-                    further_keys,
-                    scope: interest.scope,
-                    client,
-                    sent_at,
-                };
-                let script = (learning.name_hash, learning.digest);
-                call.learn(script, &self.tokens, learning.numbers.as_deref(), (before, after), reply);
+                self.learn((key, interest.scope), learning, (before, after), reply, sent_at);
             }
             if self.is_release && reply.is_some() && interest.scope.has_library_locks() {
                 self.report_if_token_was_missing(key, write, effect);
@@ -441,6 +449,24 @@ impl Interests {
             if after.kind == KeyKind::Absent {
                 targets.queue_driver.on_key_deleted(key);
             }
+        }
+    }
+
+    fn learn(
+        &self,
+        (key, scope): (&LockKey, KeyScope),
+        learning: &Learning,
+        (before, after): (&KeyProbe, &KeyProbe),
+        reply: &[u8],
+        sent_at: MonotonicTime,
+    ) {
+        let Interests { targets, client, tokens, .. } = self;
+        let further_keys = &learning.further_keys;
+        let call = LearningCall { learner: &targets.learner, key, further_keys, scope, client, sent_at };
+        let script = (learning.name_hash, learning.digest);
+        call.learn(script, tokens, learning.numbers.as_deref(), (before, after), reply);
+        if learning.counts_if_late && before.stored_mask | after.stored_mask == 0 {
+            call.learn_from_late_call(script, tokens);
         }
     }
 

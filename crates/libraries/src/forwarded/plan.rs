@@ -12,6 +12,8 @@ use super::evidence::choose_evidence;
 use super::key_use::KeyUse;
 use super::observation::{GrantAbility, KeyInterest};
 use super::own_hold::OwnHold;
+use super::protection::KeyAttempt;
+use crate::admission::Stops;
 
 /// A profile is recognized by this many members.
 const PROFILE_MEMBERS: usize = 4;
@@ -70,6 +72,7 @@ impl ReadPlanner<'_, '_> {
             own_lease: own.exists.then(|| targets.holds.table().fenced_lease(key_hash)).flatten(),
             has_fair_state: has_pollers || has_script_holder,
             grants: hold_evidence.map_or(GrantAbility::Never, |_| self.grants(scope, &key_use)),
+            taking: self.attempt(name, hold_evidence, &key_use),
             unproven_script: is_recorded.then(|| self.unproven_script(&key_use)).flatten(),
             ..KeyInterest::new(scope)
         };
@@ -116,6 +119,19 @@ impl ReadPlanner<'_, '_> {
         choose_evidence(self.context, name, scope, own, key_use).filter(|_| is_enforced())
     }
 
+    #[inline]
+    fn attempt(&self, name: &[u8], hold_evidence: Option<HoldEvidence>, key_use: &KeyUse) -> Option<KeyAttempt> {
+        let creates_lock = || {
+            hold_evidence == Some(HoldEvidence::Exists)
+                && self.context.command.taking_of(name) == Some(Taking::IfAbsent)
+        };
+        match *key_use {
+            KeyUse::FrozenAttempt { is_set_nx } => Some(KeyAttempt { stops: Stops::NamedFreeze, is_set_nx }),
+            _ if key_use.takes_key() => Some(KeyAttempt { stops: Stops::All, is_set_nx: false }),
+            _ => creates_lock().then_some(KeyAttempt { stops: Stops::Guard, is_set_nx: true }),
+        }
+    }
+
     /// Whether a command that may take or renew a lock can grant it.
     fn grants(&self, scope: KeyScope, key_use: &KeyUse) -> GrantAbility {
         match self.context.command.taking() {
@@ -160,6 +176,7 @@ impl ReadPlanner<'_, '_> {
                     false => (KeyRead::Content(0), after.max(KeyRead::Content(PROFILE_MEMBERS))),
                 }
             }
+            KeyUse::FrozenAttempt { .. } => (before, after.max(KeyRead::Expiry)),
             KeyUse::Plain | KeyUse::InTurn(_) => (before, after),
         }
     }

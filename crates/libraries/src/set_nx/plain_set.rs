@@ -8,9 +8,8 @@ use lockgate_core::locks::{Grant, ValueSpec};
 use lockgate_core::value::LockValue;
 use lockgate_locks::call::{CallStage, GrantOrigin, Requester};
 use lockgate_locks::events::GrantKind;
-use lockgate_locks::freeze::ensure_not_frozen;
 use lockgate_locks::value::set_nx_lease_ms;
-use lockgate_node::error::LockError;
+use lockgate_node::error::{LockError, UnconfirmedChange};
 use lockgate_node::reply::{CallResult, LockReply, bulk};
 use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::protocol::unavailable::CommandOutcome;
@@ -55,7 +54,7 @@ impl SetNxCall<'_> {
             let held = match runner.node.store.read_holder(&ctx.client_link, key, true).await {
                 Ok(Some(held)) => held,
                 Ok(None) => {
-                    ensure_not_frozen(&runner.node.store, key)?;
+                    runner.attempt_on(key).ensure_not_stopped()?;
                     continue;
                 }
                 Err(error) if error.is_wrong_type() => break,
@@ -86,9 +85,14 @@ impl SetNxCall<'_> {
         let Some(lease) = replaced.map_err(|error| LockError::from_store(error, CommandOutcome::MaybeSet))? else {
             return Ok(false);
         };
-        if runner.grants.need_all_confirmation() {
+        let spec = ValueSpec::SetNx { value: value.clone(), lease };
+        let confirmation = &runner.fair.confirmation;
+        // A holder goes on during a restart guard.
+        if runner.node.store.leases().library_guard(key).is_some() {
+            let confirmed = confirmation.confirm_forwarded(key, confirmation.lease_ms_of(&spec), false).await;
+            confirmed.map_err(|why| LockError::unconfirmed(key, UnconfirmedChange::Extension, why))?;
+        } else if runner.grants.needs_confirmation(key, &spec) {
             let grant = Grant { fence: Fence(0), value: value.clone() };
-            let spec = ValueSpec::SetNx { value: value.clone(), lease };
             let pending = runner.grants.begin_confirmation(key, (&grant, GrantOrigin::New), &spec, &ctx.service_link);
             pending.confirm().await.map_err(|why| pending.to_error(why))?;
             pending.commit();

@@ -32,6 +32,7 @@ use lockgate_store::{ScriptReply, StoreError, plain};
 use lockgate_upstream::connect::is_max_clients_error;
 
 use super::request::{FairRole, SetNxRequest, SetNxResult};
+use crate::admission::{AttemptForm, LibraryAttempt, Stops, Verdict};
 use crate::detection::Learner;
 use crate::fair::FairKeys;
 use crate::logic::fair::{ContenderId, Turn, delay_limit_ms};
@@ -68,6 +69,18 @@ impl SetNxRunner {
             return Err(LeaseLimit { max_ms, setting: LimitSetting::MaxTtl }.to_error(&key.name));
         }
         Ok(())
+    }
+
+    #[inline]
+    pub(super) fn attempt_on<'a>(&'a self, key: &'a LockKey) -> LibraryAttempt<'a> {
+        LibraryAttempt { store: &self.node.store, key, stops: Stops::All }
+    }
+
+    /// Explains the refusal of a call that arrived at `since`.
+    #[inline]
+    fn ensure_not_stopped_since(&self, key: &LockKey, since: MonotonicTime) -> Result<(), LockError> {
+        ensure_not_frozen_since(&self.node.store, key, self.node.clock.to_instant(since))?;
+        self.attempt_on(key).ensure_not_stopped()
     }
 }
 
@@ -167,7 +180,7 @@ pub fn begin(
         return None;
     }
     // An attempt takes its value for its owner, and a refusal for its answer.
-    if set_nx.pointed_owner.is_some() || set_nx.is_plain_set() {
+    if set_nx.pointed_owner.is_some() || set_nx.is_plain_set() || runner.attempt_on(key).may_be_stopped() {
         return None;
     }
     Attempt::on_idle_key(&runner.wait_queues, key, true, build_request(runner, key, set_nx, false), now)
@@ -184,14 +197,9 @@ pub fn finish(
     now: MonotonicTime,
 ) -> ControlFlow<(LockKey, SetNxResult), Box<FirstAttempt>> {
     let result = match finish_first_attempt(&runner.waiters, &attempt, reply, None, &ctx.service_link) {
-        // The answer to a refusal on a frozen key depends on a read.
+        // The answer to a refusal during a freeze or a guard depends on a read.
         ControlFlow::Break(AcquireResult::NotGranted)
-            if ensure_not_frozen_since(
-                &runner.node.store,
-                &attempt.key,
-                runner.node.clock.to_instant(attempt.started_at()),
-            )
-            .is_err() =>
+            if runner.ensure_not_stopped_since(&attempt.key, attempt.started_at()).is_err() =>
         {
             let next_action = Some(NextAction::Answer(AcquireResult::NotGranted));
             AttemptResult { next_action, refusal: None, has_queue: false }
@@ -223,15 +231,35 @@ impl SetNxCall<'_> {
     pub async fn run(&self, stage: CallStage, requester: &dyn Requester) -> SetNxResult {
         let runner = self.runner;
         let tracker = self.track();
-        let mut result = self.run_with_retries(stage, requester).await;
-        if matches!(result, Ok(false))
-            && let Err(frozen) =
-                ensure_not_frozen_since(&runner.node.store, self.key, runner.node.clock.to_instant(self.arrived_at))
-        {
-            result = Box::pin(self.answer_while_frozen(frozen)).await;
-        }
+        let result = self.run_if_admitted(stage, requester).await;
         tracker.finish_set_nx(&result, runner.node.clock.now());
         result
+    }
+
+    /// The lock script refuses the call during a freeze or a guard. The admission only decides whether the client may be told nil. It is
+    /// asked first, so that a call which fails does not count as a waiter afterwards.
+    async fn run_if_admitted(&self, stage: CallStage, requester: &dyn Requester) -> SetNxResult {
+        let SetNxCall { runner, ctx, key, set_nx, arrived_at } = *self;
+        let attempt = runner.attempt_on(key);
+        let has_ticket =
+            || runner.wait_queues.read_queue(key, |queue| queue.rank_of(&set_nx.value)).flatten().is_some();
+        let is_waiting = set_nx.is_retry() || (set_nx.ticket_ms > 0 && has_ticket());
+        if matches!(stage, CallStage::Admitted)
+            && set_nx.blocking_ms() == 0
+            && attempt.may_be_stopped()
+            && let Verdict::Fail(stop) = Box::pin(attempt.admit(AttemptForm::SetNx, is_waiting, &ctx.client_link)).await
+        {
+            return Err(stop);
+        }
+        let is_granted = self.run_with_retries(stage, requester).await?;
+        if !is_granted
+            && let Err(stop) = runner.ensure_not_stopped_since(key, arrived_at)
+            && let Verdict::Fail(stop) =
+                Box::pin(attempt.judge(stop, AttemptForm::SetNx, is_waiting, &ctx.service_link)).await
+        {
+            return Err(stop);
+        }
+        Ok(is_granted)
     }
 
     pub(super) fn track(&self) -> CallTracker<'_> {
@@ -288,15 +316,6 @@ impl SetNxCall<'_> {
             }
             self.runner.admission.ensure_audit_log_writable()?;
             result = self.acquire_or_wait(requester, None).await;
-        }
-    }
-
-    /// Nil only if the key exists, because nil tells a duplicate filter to drop its job.
-    async fn answer_while_frozen(&self, frozen: LockError) -> SetNxResult {
-        match self.runner.node.store.read_holder(&self.ctx.service_link, self.key, true).await {
-            Ok(Some(held)) if !held.is_reserved_for_waiter() => Ok(false),
-            Err(error) if error.is_wrong_type() => Ok(false),
-            _ => Err(frozen),
         }
     }
 
@@ -405,7 +424,7 @@ impl SetNxCall<'_> {
         // Check the audit log again, because it may have become blocked while the call waited.
         runner.admission.ensure_audit_log_writable()?;
         runner.node.store.freezes().wait_until_loaded().await;
-        if runner.node.store.freezes().is_frozen(key) {
+        if runner.attempt_on(key).ensure_not_stopped().is_err() {
             return Ok(false);
         }
         if !runner
@@ -422,7 +441,7 @@ impl SetNxCall<'_> {
         }
         let grant = Grant { fence: Fence(0), value: value.clone() };
         let spec = ValueSpec::SetNx { value: value.clone(), lease };
-        if runner.grants.need_all_confirmation() {
+        if runner.grants.needs_confirmation(key, &spec) {
             let pending = runner.grants.begin_confirmation(key, (&grant, GrantOrigin::New), &spec, &ctx.service_link);
             pending.confirm().await.map_err(|why| pending.to_error(why))?;
             pending.commit();

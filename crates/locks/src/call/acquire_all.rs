@@ -523,7 +523,7 @@ impl AcquireAllAttempts {
     }
 
     fn needs_confirmation(&self) -> bool {
-        self.keys.iter().any(|key| self.acquirer.confirmation.is_needed(key, Some(self.lease_ms)))
+        self.keys.iter().any(|key| self.acquirer.confirmation.is_needed(key, self.lease_ms))
     }
 
     /// Waits until it is safe to report the grants: they are confirmed, and the other nodes will issue only higher fences. A call that may

@@ -53,7 +53,7 @@ impl PendingGrant<'_> {
     /// Waits until enough replicas have the grant and the other nodes know how far fences lead the clock.
     pub async fn confirm(&self) -> Result<(), Unconfirmed> {
         self.grants.announce_fence_offset().await;
-        let lease_ms = self.value_spec.lease_ms().unwrap_or(u64::MAX);
+        let lease_ms = self.grants.confirmation.lease_ms_of(self.value_spec);
         let lease = WrittenLease::Granted { value: &self.grant.value, lease_ms };
         self.grants.confirmation.confirm(self.service_caller, &self.hold_key(), lease).await
     }
@@ -63,7 +63,10 @@ impl PendingGrant<'_> {
         let Node { clock, store, .. } = &*self.grants.node;
         let has_passed = |ms: u64| clock.now() > self.granted_at.plus_ms(ms);
         let is_used_up = |lease_ms: &u64| has_passed(confirmation_allowance_ms(*lease_ms, may_wait));
-        let Some(lease_ms) = self.value_spec.fenced_lease_ms().filter(is_used_up) else { return Ok(()) };
+        let Some(lease_ms) = self.value_spec.lease_ms().filter(is_used_up) else { return Ok(()) };
+        if self.value_spec.is_set_nx() {
+            return if has_passed(lease_ms) { Err(Unconfirmed::LeaseEnded) } else { Ok(()) };
+        }
         // A repeat is not renewed, because its owner may have set another lease meanwhile.
         let renewal = match self.is_unreported {
             true => store.renew_lease(self.service_caller, &self.hold_key(), &self.grant.value, lease_ms).await.ok(),
@@ -261,10 +264,10 @@ impl GrantRecorder {
     /// Whether a grant of `key` must wait for replicas or peers before it is reported.
     #[inline]
     pub fn needs_confirmation(&self, key: &LockKey, value_spec: &ValueSpec) -> bool {
-        self.confirmation.is_needed(key, value_spec.fenced_lease_ms()) || self.has_unannounced_fence_offset()
+        self.confirmation.is_needed_for_grant(key, value_spec) || self.has_unannounced_fence_offset()
     }
 
-    /// Whether every grant must, a library's too.
+    /// Whether every grant must.
     #[inline]
     pub fn need_all_confirmation(&self) -> bool {
         self.confirmation.is_needed_for_all() || self.has_unannounced_fence_offset()

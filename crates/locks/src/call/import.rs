@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use lockgate_core::domain::LockKey;
-use lockgate_core::locks::Grant;
+use lockgate_core::domain::{LockKey, SetNxExpiry};
+use lockgate_core::locks::{Grant, ValueSpec};
 use lockgate_node::Node;
 use lockgate_node::error::{LockError, UnconfirmedChange};
 use lockgate_node::reply::{CallResult, LockReply, integer};
@@ -13,6 +13,7 @@ use lockgate_store::Store;
 use lockgate_store::import::{ImportOutcome, ImportedLock};
 
 use super::admission::ensure_within_limit;
+use super::unreported::GrantOrigin;
 use super::update::Updater;
 use crate::confirmation::WrittenLease;
 use crate::context::RequestContext;
@@ -50,11 +51,20 @@ impl Updater {
         };
         let hold_key = key.for_value(&value);
         let (kind, lease_ms) = match *hold {
-            ImportedHold::Plain { ref value, ttl_ms } => (GrantKind::SetNx { value }, ttl_ms),
+            ImportedHold::Plain { ref value, ttl_ms } => {
+                let grant = Grant { fence, value: value[..].into() };
+                let lease = ttl_ms.map_or(SetNxExpiry::Never, SetNxExpiry::AfterMs);
+                let spec = ValueSpec::SetNx { value: grant.value.clone(), lease };
+                let pending = self.grants.begin_confirmation(key, (&grant, GrantOrigin::New), &spec, &ctx.service_link);
+                pending.confirm().await.map_err(|why| pending.to_error(why))?;
+                pending.restore_lease(false).await.map_err(|why| pending.to_error(why))?;
+                pending.commit();
+                (GrantKind::SetNx { value }, ttl_ms)
+            }
             ImportedHold::Native { ref owner, ttl_ms, mode, .. } => {
                 let lease = WrittenLease::Granted { value: &value, lease_ms: ttl_ms };
                 self.grants.announce_fence_offset().await;
-                if let Err(why) = self.confirmation.confirm(&ctx.service_link, &hold_key, lease).await {
+                if let Err(why) = self.confirmation.confirm_in_time(&ctx.service_link, &hold_key, lease).await {
                     self.queue_driver.undo_grant(key, value.clone(), ttl_ms, &ctx.service_link);
                     return Err(LockError::unconfirmed(key, UnconfirmedChange::Grant, why));
                 }

@@ -536,7 +536,7 @@ impl Waiter {
         let upstream_time_us = waiters.node.store.fences().upstream_now_us();
         let pending =
             waiters.grants.begin_confirmation(&key, (grant, origin), &request.value_spec, &wait.ctx.service_link);
-        let is_slow = waiters.confirmation.is_needed(&key, request.value_spec.fenced_lease_ms());
+        let is_slow = waiters.confirmation.is_needed_for_grant(&key, &request.value_spec);
         let cancellable = (request.may_wait && origin == GrantOrigin::New && is_slow).then(|| {
             waiters.queue_driver.unconfirmed_waiters.register(&key, request.call, request.value_spec.display_owner())
         });
@@ -717,7 +717,7 @@ impl Waiter {
                     Ok(AcquireScriptReply::Repeated(grant, before)) if grant.value == *before => LeaseOutcome::Unknown,
                     reply => LeaseOutcome::of(reply, |reply| matches!(reply, AcquireScriptReply::Repeated(..)))
                         .or_unconfirmed(
-                            waiters.confirmation.is_needed(&attempt.key, attempt.args.value_spec.fenced_lease_ms()),
+                            waiters.confirmation.is_needed_for_grant(&attempt.key, &attempt.args.value_spec),
                         ),
                 });
             }

@@ -1,6 +1,6 @@
 //! The last check before a lease is acknowledged. With `wait_replicas`, enough replicas must have it. Under Sentinel or in a cluster, a
-//! node with peers must know that its master is [still the master](lockgate_upstream::confirmation). A `LOCK.*`
-//! lease also needs a permit.
+//! node with peers must know that its master is [still the master](lockgate_upstream::confirmation). Every
+//! lease also needs a permit, unless it is a library's and its rule does not protect it.
 
 mod replicas;
 
@@ -8,7 +8,8 @@ pub use replicas::{GuardedWrite, WrittenLease};
 
 use std::sync::Arc;
 
-use lockgate_core::domain::{LockKey, MonotonicTime, ReplicaRequirement};
+use lockgate_core::domain::{LockKey, MonotonicTime, ReplicaRequirement, SetNxExpiry};
+use lockgate_core::locks::ValueSpec;
 use lockgate_core::recovery::GrantStop;
 use lockgate_core::value::LockValue;
 use lockgate_node::Node;
@@ -36,11 +37,42 @@ impl LeaseConfirmation {
         LeaseConfirmation { node, master_confirmation }
     }
 
-    /// Whether a lease on `key` must pass [`Self::confirm`] before it is acknowledged. `lease_ms` is `None` for a library's lock.
+    /// Whether a lease on `key` must pass [`Self::confirm`] before it is acknowledged.
     #[inline]
-    pub fn is_needed(&self, key: &LockKey, lease_ms: Option<u64>) -> bool {
-        lease_ms.and_then(|lease_ms| self.permit_request(key, lease_ms)).is_some_and(|request| !request.is_granted())
-            || self.is_needed_for_all()
+    pub fn is_needed(&self, key: &LockKey, lease_ms: u64) -> bool {
+        self.permit_request(key, lease_ms).is_some_and(|request| !request.is_granted()) || self.is_needed_for_all()
+    }
+
+    /// Like [`Self::is_needed`], for a grant of either kind.
+    #[inline]
+    pub fn is_needed_for_grant(&self, key: &LockKey, spec: &ValueSpec) -> bool {
+        let lease_ms = self.lease_ms_of(spec);
+        let request =
+            if spec.is_set_nx() { self.library_request(key, lease_ms) } else { self.permit_request(key, lease_ms) };
+        request.is_some_and(|request| !request.is_granted()) || self.is_needed_for_all()
+    }
+
+    /// Whether a lease that a client's own command has set must pass [`Self::confirm_forwarded`].
+    #[inline]
+    pub fn is_needed_for_forwarded(&self, key: &LockKey, lease_ms: u64) -> bool {
+        self.library_request(key, lease_ms)
+            .is_some_and(|request| !request.is_granted() || !self.master_confirmation.are_all_confirmed())
+    }
+
+    /// The lease of a grant that is made now; `u64::MAX` without an expiry.
+    #[inline]
+    pub fn lease_ms_of(&self, spec: &ValueSpec) -> u64 {
+        match spec {
+            ValueSpec::SetNx { lease: SetNxExpiry::AtUnixMs(at_ms), .. } => {
+                at_ms.saturating_sub(self.node.clock.now_unix_ms())
+            }
+            _ => spec.lease_ms().unwrap_or(u64::MAX),
+        }
+    }
+
+    #[inline]
+    fn library_request<'a>(&'a self, key: &'a LockKey, lease_ms: u64) -> Option<PermitRequest<'a>> {
+        PermitRequest::for_library(self.node.store.leases(), key, lease_ms)
     }
 
     /// Whether every lease has to wait for the upstream's servers.
@@ -73,18 +105,34 @@ impl LeaseConfirmation {
             ))
             .await?;
         }
+        let request = match lease {
+            WrittenLease::Granted { value, lease_ms } if LockValue::parse(value).is_none() => {
+                self.library_request(key, lease_ms)
+            }
+            WrittenLease::Granted { lease_ms, .. } | WrittenLease::Extended { lease_ms, .. } => {
+                self.permit_request(key, lease_ms)
+            }
+        };
+        self.confirm_with(key, request, matches!(lease, WrittenLease::Granted { .. })).await
+    }
+
+    /// Like [`Self::confirm`], for a lease that a client's own command has set. `wait_replicas` does not apply to such commands.
+    pub async fn confirm_forwarded(&self, key: &LockKey, lease_ms: u64, is_grant: bool) -> Result<(), Unconfirmed> {
+        self.confirm_with(key, self.library_request(key, lease_ms), is_grant).await
+    }
+
+    async fn confirm_with(
+        &self,
+        key: &LockKey,
+        request: Option<PermitRequest<'_>>,
+        is_grant: bool,
+    ) -> Result<(), Unconfirmed> {
         if !self.master_confirmation.are_all_confirmed() {
             Box::pin(self.master_confirmation.confirm(key.lock_name())).await?;
         }
-        let request = match lease {
-            WrittenLease::Granted { value, lease_ms } => {
-                LockValue::parse(value).and(self.permit_request(key, lease_ms))
-            }
-            WrittenLease::Extended { .. } if self.extends_unregistered() => None,
-            WrittenLease::Extended { lease_ms, .. } => self.permit_request(key, lease_ms),
-        };
-        match request.filter(|request| !request.is_granted()) {
-            Some(request) => Box::pin(self.wait_for_permit(request, lease)).await,
+        // In this order, because asking raises the bound.
+        match request.filter(|request| !request.is_granted() && (is_grant || !self.extends_unregistered())) {
+            Some(request) => Box::pin(self.wait_for_permit(request, is_grant)).await,
             None => Ok(()),
         }
     }
@@ -108,10 +156,10 @@ impl LeaseConfirmation {
         if self.node.clock.now() < ends_at { Ok(()) } else { Err(Unconfirmed::LeaseEnded) }
     }
 
-    async fn wait_for_permit(&self, request: PermitRequest<'_>, lease: WrittenLease<'_>) -> Result<(), Unconfirmed> {
+    async fn wait_for_permit(&self, request: PermitRequest<'_>, is_grant: bool) -> Result<(), Unconfirmed> {
         let leases = self.node.store.leases();
         let left_before = leases.left_epoch_count();
-        request.wait(matches!(lease, WrittenLease::Granted { .. })).await?;
+        request.wait(is_grant).await?;
         // The other nodes may have recovered the next master without this lease.
         if leases.left_epoch_count() != left_before {
             return Err(NoPermit::NoGrantor.into());

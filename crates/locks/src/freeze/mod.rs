@@ -19,6 +19,11 @@ pub fn ensure_not_frozen(store: &Store, key: &LockKey) -> Result<(), LockError> 
     refuse(freezes.is_frozen(key).then(|| freezes.find(key)).flatten())
 }
 
+/// Like [`ensure_not_frozen`], for a key that is not known to be a lock.
+pub fn ensure_not_frozen_by_name(store: &Store, key: &LockKey) -> Result<(), LockError> {
+    refuse(store.freezes().find_named(key.db, &key.name))
+}
+
 /// Explains a refusal. Fails with `-FROZEN` also if the freeze has ended while the call that arrived at `since` was under way.
 #[inline]
 pub fn ensure_not_frozen_since(store: &Store, key: &LockKey, since: Instant) -> Result<(), LockError> {

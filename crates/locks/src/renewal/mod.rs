@@ -55,7 +55,7 @@ impl Renewals {
         let extended = self.node.store.extend_lease(caller, key, owner.as_bytes(), fence, lease_ms, is_rule_key).await;
         extension.finish(
             LeaseOutcome::of(&extended, |outcome| *outcome == HolderOutcome::Applied)
-                .or_unconfirmed(self.confirmation.is_needed(key, Some(lease_ms))),
+                .or_unconfirmed(self.confirmation.is_needed(key, lease_ms)),
         );
         extended
     }

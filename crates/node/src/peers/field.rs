@@ -1,5 +1,6 @@
 //! How values are written as the arguments of a request, or the fields of a response.
 
+use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -71,6 +72,7 @@ single_arguments! {
     bool: |flag| encode_number(u8::from(*flag)), |arg| Some(arg == b"1");
     Vec<u8>: Vec::clone, |arg| Some(arg.to_vec());
     Arc<[u8]>: |bytes| bytes.to_vec(), |arg| Some(arg.into());
+    IpAddr: |address| address.to_string().into_bytes(), parse_number;
     String: |text| text.as_bytes().to_vec(), |arg| String::from_utf8(arg.to_vec()).ok();
     ScriptDigest: |digest| digest.to_vec(), |arg| arg.try_into().ok();
     CallId: |call| encode_number(call.0), |arg| parse_number(arg).map(CallId);

@@ -4,6 +4,7 @@
 //! are otherwise 0 and empty. The other fields are the arguments, in their order. Further arguments are ignored, so a later version may add
 //! some at the end, except after a list.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
@@ -210,6 +211,9 @@ requests! {
 
     /// Asks what the peer knows about the holders of locks. The response has one entry for each lock, in their order.
     "holders" => FindHolders { locks: Vec<LockReading> } -> Vec<response::LockKnowledge>,
+    /// Asks for how many ms the peer has had no connection from each address. The response has 0 while it has one, and is empty for an
+    /// address that it does not remember.
+    "gone" => ClientsGone { addresses: Vec<IpAddr> } -> Vec<OrEmpty<u64>>,
     /// Asks for the peer's locks.
     "locks" => KnownLocks { [db: Db] } -> response::LockInventory,
     /// Asks for the names of the peer's first `max` locks, in the order of their positions in a list, from `cursor` on.

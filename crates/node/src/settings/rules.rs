@@ -60,6 +60,7 @@ pub struct LockKeyRule {
     /// A `SET` without `NX` or `XX` is an acquire.
     pub set_acquires: bool,
     restores: Restores,
+    skips_guard: bool,
     /// The JSON pointer to the owner in a value.
     owner_pointer: Option<Arc<str>>,
     pub default_priority: Option<PriorityLevel>,
@@ -234,11 +235,15 @@ impl LockKeyRules {
     /// A rule that declares the key goes before one that detects it.
     fn recovery_policy(&self, name: &[u8]) -> KeyPolicy {
         let rule = self.declaring_rules(name).next().or_else(|| self.all_matching(name).next());
-        KeyPolicy { restores: rule.map(|rule| rule.restores).unwrap_or_default(), is_set_lock: self.is_set_lock(name) }
+        KeyPolicy {
+            restores: rule.map(|rule| rule.restores).unwrap_or_default(),
+            skips_guard: rule.is_some_and(|rule| rule.skips_guard),
+            is_set_lock: self.is_set_lock(name),
+        }
     }
 
     fn has_recovery_policies(&self) -> bool {
-        self.rules.iter().any(|rule| rule.set_acquires || rule.restores != Restores::default())
+        self.rules.iter().any(|rule| rule.set_acquires || rule.skips_guard || rule.restores != Restores::default())
     }
 
     /// The rules without `detect` that apply to the key for some user.
@@ -320,6 +325,7 @@ impl LockKeyRule {
                 RuleReclaim::All => Restores::All,
                 RuleReclaim::None => Restores::None,
             },
+            skips_guard: !rule.restart_guard,
             owner_pointer: rule.owner.as_deref().map(Arc::from),
             default_priority: rule.priority,
             poller_reservation_ms: rule.poll_ticket.map_or(0, ms),

@@ -3,14 +3,15 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use dashmap::DashMap;
 use parking_lot::Mutex;
 
 use super::info::{AuthRecord, ClientInfo, ClientOrigin, ClientProfile, ControlRequest, ExecutionPath};
+use lockgate_engine::LockService;
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_upstream::connect::Credentials;
 
@@ -44,14 +45,16 @@ pub struct ClientRegistry {
     /// The field names last seen in the upstream's `CLIENT LIST`.
     pub client_list_fields: Mutex<Option<ClientListFieldNames>>,
     credentials_hasher: RandomState,
+    /// Is told the address of each connection that opens or closes.
+    lock_service: Weak<LockService>,
 }
 
 impl ClientRegistry {
     /// Allows `max_clients` connections in total and `max_per_address` from one address. A `max_per_address` of 0 means no limit.
-    pub fn new(max_clients: usize, max_per_address: usize) -> Arc<ClientRegistry> {
+    pub fn new(max_clients: usize, max_per_address: usize, lock_service: Weak<LockService>) -> Arc<ClientRegistry> {
         let next_id = AtomicU64::new(1);
         let max_clients = AtomicUsize::new(max_clients);
-        Arc::new(ClientRegistry { next_id, max_clients, max_per_address, ..ClientRegistry::default() })
+        Arc::new(ClientRegistry { next_id, max_clients, max_per_address, lock_service, ..ClientRegistry::default() })
     }
 
     /// Changes the connection limit. Existing connections stay open.
@@ -82,6 +85,7 @@ impl ClientRegistry {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let client_info = Arc::new(ClientInfo::new(id, origin, profile));
         self.clients.insert(client_info.id, client_info.clone());
+        self.report_connection(address, true);
         Ok(ClientRegistration { registry: self.clone(), client_info })
     }
 
@@ -103,6 +107,12 @@ impl ClientRegistry {
     pub fn address_of(&self, id: u64) -> Option<String> {
         let redis_client = self.find(id).map(|client| client.origin.peer.clone());
         redis_client.or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
+    }
+
+    fn report_connection(&self, address: Option<IpAddr>, is_open: bool) {
+        if let Some((address, service)) = address.zip(self.lock_service.upgrade()) {
+            service.on_client_connection(address, is_open);
+        }
     }
 
     fn release_address_slot(&self, address: Option<IpAddr>) {
@@ -220,6 +230,7 @@ impl Drop for ClientRegistration {
         self.registry.clients.remove(&self.client_info.id);
         drop(before);
         self.registry.release_address_slot(self.client_info.origin.peer_ip);
+        self.registry.report_connection(self.client_info.origin.peer_ip, false);
         self.registry.count.fetch_sub(1, Ordering::AcqRel);
     }
 }

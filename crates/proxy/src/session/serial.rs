@@ -219,6 +219,7 @@ async fn forward_observed(
     }
     let waiting_since = tokio::time::Instant::now();
     let is_observed = locks.wait_for_recovery(conn, &mut observation).await?;
+    locks.admit(conn, &mut observation, false).await?;
     let command = SerialCommand { kind: CommandKind::of(&observation), ..command };
     if !is_observed {
         let send_admitted = &mut |ticket: Ticket<'_>| {
@@ -266,6 +267,7 @@ pub async fn finish_streamed_write(
     let last_part = conn.input.take_command(frame.len);
     // Only a closed connection keeps the upstream from waiting for the rest.
     let is_observed = locks.wait_for_recovery(conn, &mut observation).await.map_err(|_| SerialError::Disconnected)?;
+    locks.admit(conn, &mut observation, true).await.map_err(|_| SerialError::Disconnected)?;
     conn.drain_replies().await?;
     let finish = async |conn: &mut Connection| {
         conn.dedicated_mut().map(|dedicated| dedicated.finish_streaming(&last_part));
@@ -291,6 +293,8 @@ async fn exec_observed(conn: &mut Connection, locks: &mut LockClient, command: S
         if is_aborted {
             observation.give_up();
         } else if locks.wait_for_recovery(conn, &mut observation).await? {
+            // An error would leave the transaction open.
+            locks.admit(conn, &mut observation, true).await.map_err(|_| SerialError::Disconnected)?;
             observations.push(observation);
         }
     }

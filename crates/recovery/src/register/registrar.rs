@@ -1,5 +1,6 @@
 //! Keeps this node in the register of one master, through all its epochs.
 
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +28,12 @@ use crate::storage::{DigestsChange, MasterConnection};
 /// While a node waits for another one or retries, the pause grows from `PAUSE_MIN` to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Health reports a register that has been out of reach for this long.
+const UNREACHABLE_AFTER_MS: u64 = 2000;
 /// A firewall may drop a connection silently when it has been idle for longer.
 const IDLE_CONNECTION_MS: u64 = 30_000;
-/// By default, a node grants without a register that is denied to it, and asks again after this time.
-const PERMISSION_RETRY_MS: u64 = 60_000;
+/// By default, a node grants without a register that is denied to it. It asks again after as long as that has lasted, within these limits.
+const PERMISSION_RETRY_MS: RangeInclusive<u64> = 1000..=60_000;
 
 /// This node's registration in one epoch. It ends when this is dropped.
 struct Registrar<'a> {
@@ -44,6 +47,8 @@ struct Registrar<'a> {
     facts: MasterFacts,
     /// When a master that has refused the register is asked again.
     refused_until: MonotonicTime,
+    /// When the updates began to fail.
+    failing_since: Option<MonotonicTime>,
     /// Updates in quick succession share one question about evictions.
     eviction_due_at: MonotonicTime,
 }
@@ -77,6 +82,7 @@ pub async fn keep_registered(recovery: &RecoveryContext, router: &Rc<Router>, ep
             connection,
             facts,
             refused_until,
+            failing_since: None,
             eviction_due_at,
         };
         let has_ended = async {
@@ -194,20 +200,30 @@ impl Registrar<'_> {
         let error = match outcome {
             Ok(next) => {
                 self.recovery.state.guard.set_obstacle(self.epoch.address.to_string(), None);
+                self.failing_since = None;
                 return next;
             }
             Err(error) => error,
         };
         tracing::debug!(master = %self.epoch.address, %error, "could not update the register; trying again");
+        let now = self.gate.now();
+        let failing_ms = now.micros_since(*self.failing_since.get_or_insert(now)) / 1000;
         if (!error.is_permanent_refusal() || error.is_caused_by_move()) && !error.is_max_clients() {
             self.connection = None;
+            // An outage of the master has a reason of its own.
+            if !master.links.is_available() {
+                self.failing_since = None;
+            } else if failing_ms > UNREACHABLE_AFTER_MS {
+                self.do_without(master, Some(RegistrationError::Unreachable(error.to_string())), false);
+            }
             return NextUpdate::Soon;
         }
         // No register can exist without the permission. After any other refusal, the peers would not guard what this node grants.
         let is_exempt = error.is_permission_denied() || self.is_alone();
         self.do_without(master, Some(RegistrationError::Refusal(error.to_string())), is_exempt);
         if error.is_permission_denied() && !self.recovery.node.settings.is_strict() {
-            self.refused_until = self.gate.now().plus_ms(PERMISSION_RETRY_MS);
+            self.refused_until =
+                now.plus_ms(failing_ms.clamp(*PERMISSION_RETRY_MS.start(), *PERMISSION_RETRY_MS.end()));
         }
         NextUpdate::AfterRefusal
     }

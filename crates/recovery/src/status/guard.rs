@@ -21,6 +21,8 @@ pub enum RegistrationError {
     HiddenFailovers,
     #[error("refuses to list this node ({0})")]
     Refusal(String),
+    #[error("cannot be reached on the connection for its list of nodes ({0})")]
+    Unreachable(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,13 +36,13 @@ impl Obstacle {
     fn describe(&self, address: &str) -> String {
         let Obstacle { error, is_exempt } = self;
         match (is_exempt, error) {
-            (true, _) => format!("no restart guard protects this node's LOCK.* locks, because {address} {error}"),
+            (true, _) => format!("no restart guard protects this node's locks, because {address} {error}"),
             (false, RegistrationError::HiddenFailovers) => {
                 format!(
                     "failover.strict grants no LOCK.* lock, because {address} {error}; allow INFO, or turn failover.strict off"
                 )
             }
-            (false, _) => format!("no LOCK.* lease is granted or extended, because {address} {error}"),
+            (false, _) => format!("no lease is granted or extended, because {address} {error}"),
         }
     }
 }
@@ -76,7 +78,7 @@ impl GuardReport {
         match (std::mem::replace(&mut *self.logged_until.lock(), until), until) {
             (earlier, Some(until)) if earlier < Some(until) => tracing::warn!(
                 wait_ms = until.micros_since(now) / 1000,
-                "restart guard: no LOCK.* lock is granted, because a master may have lost locks that no running node knows; if no \
+                "restart guard: no lock is granted, because a master may have lost locks that no running node knows; if no \
                  holder is left, run 'lockgate locks end-guard'"
             ),
             (Some(_), None) => tracing::info!("the restart guard has ended"),

@@ -17,7 +17,7 @@ async fn fail_over_without_loss(world: &World) {
 }
 
 async fn next_fence(world: &World, node_index: usize) -> i64 {
-    acquire(&mut connect(world, node_index), "LOCK.ACQUIRE private:k ann TTL 1").await
+    acquire(&mut connect(world, node_index), "LOCK.ACQUIRE private:k ann TTL 1 WAIT 1000").await
 }
 
 #[test]

@@ -139,7 +139,7 @@ fn a_write_that_has_waited_through_a_failback_takes_no_number_before_the_recover
 #[test]
 fn a_release_is_restored_although_its_node_has_an_outdated_hold_of_that_token() {
     with_nodes(2, with_waiting_rule, |world| async move {
-        acquire(&mut connect(&world, 1), "LOCK.ACQUIRE warm-up ann TTL 1").await;
+        acquire(&mut connect(&world, 1), "LOCK.ACQUIRE warm-up ann TTL 1000").await;
         // A node reads the key before any script that it has not yet seen change a lock.
         take(&world, 0, OTHER_TOKEN, 60_000).await;
         release(&world, 0, OTHER_TOKEN).await;

@@ -310,9 +310,8 @@ fn waiters_keep_their_order_when_the_clock_of_the_upstream_is_set_back() {
             }
             assert_eq!(run(&mut holder, "LOCK.RELEASE a w").await, Reply::Integer(1));
             for (number, waiter) in waiters.iter_mut().enumerate() {
-                let holder_now = run(&mut holder, "LOCK.INFO a").await;
                 let reply = waiter.read_reply().await;
-                assert!(matches!(reply, Some(Reply::Integer(_))), "waiter {number}{mode}: {reply:?}, {holder_now:?}");
+                assert!(matches!(reply, Some(Reply::Integer(_))), "waiter {number}{mode}: {reply:?}");
                 assert_eq!(run(waiter, &format!("LOCK.RELEASE a w{number}")).await, Reply::Integer(1));
             }
             assert!(world.upstream_keys(b"lockgate:q:").is_empty());

@@ -280,6 +280,7 @@ impl Network {
 
     pub fn set_clocks_back(&self, ms: u64) {
         self.setback_us.update(|us| us + ms * 1000);
+        self.with_server(|server| server.set_clock_back(ms * 1000));
     }
 
     /// Gives every server operation a distinct timestamp.

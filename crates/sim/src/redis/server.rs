@@ -208,6 +208,10 @@ impl Server {
         self.now_us = self.now_us.max(now_us);
     }
 
+    pub fn set_clock_back(&mut self, us: u64) {
+        self.now_us -= us;
+    }
+
     /// The server's clock, in Unix µs.
     pub fn now_us(&self) -> u64 {
         self.now_us

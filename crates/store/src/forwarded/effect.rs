@@ -149,6 +149,8 @@ pub struct WriteEffect {
     pub denial: Option<String>,
     /// The command has changed the key, or has used a key whose changes the reads cannot show.
     pub shows_write: bool,
+    /// The lease of a lock that the command may have taken or renewed; `u64::MAX` without an expiry.
+    pub set_lease_ms: Option<u64>,
 }
 
 impl WriteEffect {
@@ -228,8 +230,17 @@ impl ObservedWrite {
                     let origin = key.hold_evidence.and_then(|evidence| evidence.to_origin(before, read));
                     let origin = origin.unwrap_or_else(|| key.lock_number.map_or(Origin::Write, Origin::WriteToLock));
                     let left_ms = before.and_then(|before| before.left_ms).unwrap_or(0);
-                    let released = self.tokens_in(released).map(|token| (to_release(token), left_ms));
-                    outcome = outcome.and(leases.record(&key.key, (content.state(), origin), released, receipt));
+                    let tokens = self.tokens_in(released).map(|token| (to_release(token), left_ms));
+                    outcome = outcome.and(leases.record(&key.key, (content.state(), origin), tokens, receipt));
+                    let is_refused = matches!(key.hold_evidence, Some(HoldEvidence::StoredToken { .. }));
+                    let may_have_set_lease = read.kind != KeyKind::Absent
+                        && released == 0
+                        && match origin {
+                            Origin::Take => true,
+                            Origin::Write => false,
+                            _ => !is_refused && leases.ledger(&key.key).has_lock(&key.key),
+                        };
+                    effect.set_lease_ms = may_have_set_lease.then(|| read.left_ms.unwrap_or(u64::MAX));
                 }
                 None if !key.can_do_without_number(effect) && key.hold_evidence == Some(HoldEvidence::Exists) => {
                     let mut ledger = leases.ledger(&key.key);

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use futures_util::future::{LocalBoxFuture, join, join_all, try_join_all};
 use lockgate_core::domain::LockKey;
-use lockgate_core::fair::KeyProbe;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::epoch::WriteEpoch;
@@ -106,7 +105,7 @@ impl RecoveryStore<'_> {
         keys: &[&LockKey],
         token: &Arc<[u8]>,
         epoch: Option<WriteEpoch>,
-    ) -> Result<Vec<Option<KeyProbe>>, CallError> {
+    ) -> Result<Vec<WriteEffect>, CallError> {
         let observed = |(index, key): (usize, &&LockKey)| ObservedKey {
             after: if index == 0 { KeyRead::Content(0) } else { KeyRead::ValueStart },
             epoch: epoch.clone(),
@@ -116,8 +115,7 @@ impl RecoveryStore<'_> {
         let write =
             ObservedWrite { keys: keys.iter().enumerate().map(observed).collect(), tokens: vec![token.clone()] };
         let effects = self.read_after(service, Rc::new(write), ReadReplies::default()).await;
-        let effects = effects.map_err(|_| CallError::Lost(MASTER_CHANGED_MESSAGE.into()))?;
-        Ok(effects.into_iter().map(|effect| effect.after).collect())
+        effects.map_err(|_| CallError::Lost(MASTER_CHANGED_MESSAGE.into()))
     }
 }
 

@@ -18,7 +18,7 @@ pub use self::set::{Freeze, FreezeSet};
 pub use self::sync::FreezeStore;
 use crate::error::Result;
 use crate::fences::FenceAllocator;
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{Db, LockKey};
 use lockgate_upstream::call::CallError;
 
 /// How long the first lock calls of a node wait for the stored freezes.
@@ -88,6 +88,21 @@ impl Freezes {
     pub fn find(&self, key: &LockKey) -> Option<Freeze> {
         let now = Instant::now();
         self.set.read().find(key, self.now_us()).cloned().inspect(|freeze| self.recent.record(freeze, now))
+    }
+
+    /// Like [`Self::find`], among the freezes that [name their keys](Freeze::is_naming_pattern).
+    #[inline]
+    pub fn find_named(&self, db: Db, name: &[u8]) -> Option<Freeze> {
+        if !self.may_have_active.load(Ordering::Acquire) {
+            return None;
+        }
+        let key = LockKey::new(db, name);
+        self.set
+            .read()
+            .active(self.now_us())
+            .filter(|freeze| Freeze::is_naming_pattern(&freeze.pattern) && freeze.covers(&key))
+            .max()
+            .cloned()
     }
 
     /// The freeze that covers `key`, or else one that has ended but may have refused a call that arrived at `since`.

@@ -26,9 +26,15 @@ pub struct Freeze {
 
 impl Freeze {
     pub const NO_END: u64 = u64::MAX;
+    const NAME_BYTES_MIN: usize = 3;
 
     fn is_active(&self, now_us: u64) -> bool {
         self.until_us > self.since_us.max(now_us)
+    }
+
+    /// Whether `pattern` begins with enough literal characters to say that the keys are locks, although they are not detected yet.
+    pub fn is_naming_pattern(pattern: &[u8]) -> bool {
+        pattern.get(..Self::NAME_BYTES_MIN).is_some_and(|start| !start.iter().any(|byte| b"*?[".contains(byte)))
     }
 
     pub fn covers(&self, key: &LockKey) -> bool {

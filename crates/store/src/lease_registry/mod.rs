@@ -14,11 +14,12 @@ use tokio::time::Instant;
 use crate::error::Result;
 use crate::ledger_time::ledger_time;
 use crate::permits::{CopyProgress, GrantGate};
+use crate::permits::{NoPermit, PERMIT_TIMEOUT};
 use crate::recovery::HighestNumbers;
 use crate::roster_database::RosterDatabase;
 use lockgate_core::domain::{Db, FastSet, Fence, LockKey, MonotonicTime};
 use lockgate_core::recovery::{
-    GrantStop, KeyState, KnownLock, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED,
+    GrantStop, KeyPolicy, KeyState, KnownLock, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED,
 };
 use lockgate_core::value::LockValue;
 use lockgate_upstream::call::CallError;
@@ -168,6 +169,31 @@ impl LeaseRegistry {
     pub fn may_be_guarded(&self, key: &LockKey) -> bool {
         // In this order, because the guard is there before the decision ends.
         self.grant_gate().is_some_and(|gate| gate.is_guard_undecided(key.lock_name())) || self.grant_stop(key).is_some()
+    }
+
+    /// The restart guard that stops the attempts of libraries on `key`.
+    #[inline]
+    pub fn library_guard(&self, key: &LockKey) -> Option<GrantStop> {
+        self.grant_gate()?.library_stop(key).filter(|_| self.policy_of(key).is_guarded())
+    }
+
+    /// Like [`Self::may_be_guarded`], for a library's lock.
+    #[inline]
+    pub fn may_guard_library_lock(&self, key: &LockKey) -> bool {
+        let is_undecided = self.grant_gate().is_some_and(|gate| gate.is_guard_undecided(key.lock_name()));
+        (is_undecided && self.policy_of(key).is_guarded()) || self.library_guard(key).is_some()
+    }
+
+    /// Waits until [`Self::library_guard`] can be relied on after a recovery.
+    pub async fn wait_for_library_guard(&self, key: &LockKey) -> std::result::Result<(), NoPermit> {
+        let Some(gate) = self.grant_gate().filter(|_| self.policy_of(key).is_guarded()) else { return Ok(()) };
+        let decided = tokio::time::timeout(PERMIT_TIMEOUT, gate.wait_for_guard_decision(key.lock_name()));
+        decided.await.map_err(|_| NoPermit::NoGrantor)
+    }
+
+    #[inline]
+    pub(crate) fn policy_of(&self, key: &LockKey) -> KeyPolicy {
+        (self.rules.policy_of)(key.lock_name())
     }
 
     pub(crate) fn is_set_lock(&self, key: &LockKey) -> bool {

@@ -24,11 +24,13 @@ pub struct GrantGate<S: ?Sized = dyn PermitSource> {
     is_cluster: bool,
     /// The steps of the leases that have asked for a permit since the last update of `state`.
     used_steps: AtomicU64,
-    /// This field and the next three are derived from `state`, so that most lock calls need not take the mutex.
+    /// This field and the next four are derived from `state`, so that most lock calls need not take the mutex.
     open_until: AtomicU64,
     open_steps: AtomicU64,
     may_have_stop: AtomicBool,
     bound_ms: AtomicU64,
+    /// `u64::MAX` without `failover.strict`.
+    strict_limit_ms: AtomicU64,
     /// For the simulations that check what a recovery does when an operator has ended the guard.
     #[cfg(feature = "testing")]
     pub(crate) ends_guards_at_once: AtomicBool,
@@ -49,6 +51,7 @@ impl<S> GrantGate<S> {
             open_steps,
             may_have_stop,
             bound_ms: AtomicU64::new(0),
+            strict_limit_ms: AtomicU64::new(u64::MAX),
             #[cfg(feature = "testing")]
             ends_guards_at_once: AtomicBool::new(false),
             changed,
@@ -74,11 +77,17 @@ impl<S: PermitSource + ?Sized> GrantGate<S> {
         self.bound_ms.load(Ordering::Relaxed)
     }
 
+    /// See [`PermitSource::strict_limit_ms`].
+    #[inline]
+    pub(crate) fn strict_limit_ms(&self) -> Option<u64> {
+        Some(self.strict_limit_ms.load(Ordering::Relaxed)).filter(|limit_ms| *limit_ms != u64::MAX)
+    }
+
     fn slot_of(&self, key: &[u8]) -> u16 {
         if self.is_cluster { Slot::for_key(key).number() } else { 0 }
     }
 
-    /// Whether a `LOCK.*` lease of `lease_ms` on `key` may be acknowledged right now. Asking makes this node's bound cover it.
+    /// Whether a lease of `lease_ms` on `key` may be acknowledged right now. Asking makes this node's bound cover it.
     #[inline]
     pub fn request_permit(&self, key: &LockKey, lease_ms: u64) -> Permit {
         let step = LeaseStep::of(lease_ms);
@@ -113,6 +122,15 @@ impl<S: PermitSource + ?Sized> GrantGate<S> {
             return None;
         }
         self.state.lock().grant_stop_in(self.slot_of(key.lock_name()), self.now())
+    }
+
+    /// See [`PermitSource::library_stop_in`].
+    #[inline]
+    pub fn library_stop(&self, key: &LockKey) -> Option<GrantStop> {
+        if !self.may_have_stop.load(Ordering::Acquire) {
+            return None;
+        }
+        self.state.lock().library_stop_in(self.slot_of(key.lock_name()), self.now())
     }
 
     /// Whether a recovery may have missed a lease of `key`, and it is not yet known whether a guard follows.
@@ -153,6 +171,7 @@ impl<S: PermitSource + ?Sized> GrantGate<S> {
         let may_have_stop = state.has_grant_stop(now) || !state.undecided_slots().is_empty();
         self.may_have_stop.store(may_have_stop, Ordering::Release);
         self.bound_ms.store(state.bound_ms(), Ordering::Relaxed);
+        self.strict_limit_ms.store(state.strict_limit_ms().unwrap_or(u64::MAX), Ordering::Relaxed);
         drop(state);
         self.changed.notify_waiters();
         result

@@ -227,10 +227,12 @@ pub fn parse_holder(reply: &Reply) -> Result<Option<HeldLock>> {
 /// Parses the reply of `lua/import.lua`. `None` if the key is taken.
 pub fn parse_imported_fence(reply: &Reply) -> Result<Option<Fence>> {
     const TOO_FAR_AHEAD: &str = "ERR the fence is too far ahead of the upstream's clock; omit it to get a new one";
-    match reply.as_integer()? {
-        fence @ 0.. => Ok(Some(Fence(fence.unsigned_abs()))),
-        -1 => Ok(None),
-        -2 => Err(StoreError::from_error_line(TOO_FAR_AHEAD)),
+    match reply {
+        Reply::Array(written) if let [Reply::Integer(fence @ 0..)] = written[..] => {
+            Ok(Some(Fence(fence.unsigned_abs())))
+        }
+        Reply::Integer(-1) => Ok(None),
+        Reply::Integer(-2) => Err(StoreError::from_error_line(TOO_FAR_AHEAD)),
         _ => Err(unexpected_reply()),
     }
 }

@@ -60,9 +60,9 @@ pub struct ScriptRunner {
 pub enum Access {
     /// It may grant the lock, or needs a number.
     Grant,
-    /// It asks for a `LOCK.*` hold, so after a recovery it also waits until it is known whether a restart guard begins. A grant that had
+    /// A restart guard would stop it, so after a recovery it also waits until it is known whether one begins. A grant that had
     /// to be undone would look like a later holder to a missing node that returns, which would then not restore its lock.
-    NativeGrant,
+    GuardedGrant,
     /// It only reads, extends or ends a hold. During that wait it runs at once, and without a number, because a raised counter would hide
     /// from the earlier nodes what the master has lost.
     ExistingHold,
@@ -126,7 +126,7 @@ impl ScriptRunner {
             match caller.admission(key) {
                 Admission::Ungated => return Ok(Admitted { caller, epoch: None, was_held_back }),
                 Admission::Epoch(epoch) if epoch.is_open() => {
-                    let gate = self.leases.grant_gate().filter(|_| access == Access::NativeGrant);
+                    let gate = self.leases.grant_gate().filter(|_| access == Access::GuardedGrant);
                     if let Some(gate) = gate.filter(|gate| gate.is_guard_undecided(key)) {
                         waiting_since.get_or_insert_with(Instant::now);
                         let decided = Box::pin(tokio::time::timeout(PERMIT_TIMEOUT, gate.wait_for_guard_decision(key)));
@@ -181,7 +181,7 @@ impl ScriptRunner {
             biased;
             () = start_wait => match access {
                 Access::ExistingHold => Ok(false),
-                Access::Grant | Access::NativeGrant => Err(CallError::Unavailable(START_WAIT_REASON.into()).into()),
+                Access::Grant | Access::GuardedGrant => Err(CallError::Unavailable(START_WAIT_REASON.into()).into()),
             },
             decision = caller.wait_for_epoch(key, epoch.clone()) => decision.map(|()| true).map_err(|error| match error {
                 AdmissionError::Unavailable(why) => CallError::Unavailable(why).into(),

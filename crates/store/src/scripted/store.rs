@@ -51,7 +51,7 @@ impl<'a> LockStore<'a> for &'a ScriptedStore<'_> {
             let context = ScriptContext { min_trusted_fence: conditions.min_trusted_fence, ..input.context };
             Ok(self.encoder.encode_acquire(&GrantInput { context, ..*input }, attempt, known))
         };
-        let access = access_for(candidates(input, Some(&attempt.value_spec)));
+        let access = self.access_for(candidates(input, Some(&attempt.value_spec)).map(|spec| (input.key, spec)));
         let (reply, receipt) = self.run_with_group_if_needed((input.key, access), encode).await?;
         let reply = self.decoder.decode_acquire(&reply?, input, attempt)?;
         self.runner.recorder(&receipt).acquire(input, attempt, &reply).map(|()| reply)
@@ -63,7 +63,7 @@ impl<'a> LockStore<'a> for &'a ScriptedStore<'_> {
         let offer = if let HandOverTask::Confirm { offer, .. } = task { Some(&offer.value_spec) } else { None };
         let access = match task {
             HandOverTask::Undo(_) => Access::Grant,
-            _ => access_for(candidates(input, offer)),
+            _ => self.access_for(candidates(input, offer).map(|spec| (input.key, spec))),
         };
         let encode = |_, may_have_group| {
             let args;
@@ -123,7 +123,7 @@ impl<'a> LockStore<'a> for &'a ScriptedStore<'_> {
             let args = self.encoder.encode_acquire_all(input, conditions.min_trusted_fence);
             Ok((&*script::ACQUIRE_ALL, args))
         };
-        let outcome = self.runner.run_admitted(self.caller, (first, Access::NativeGrant), encode).await;
+        let outcome = self.runner.run_admitted(self.caller, (first, Access::GuardedGrant), encode).await;
         if is_guarded {
             return Ok(AcquireAllReply::Blocked { key_index: 0, is_provisional: false });
         }
@@ -229,8 +229,8 @@ impl ScriptedStore<'_> {
             let context = ScriptContext { min_trusted_fence: conditions.min_trusted_fence, ..context };
             Ok((&*script::BATCH, self.encoder.encode_batch(calls, context, &self.runner.leases)))
         };
-        let access = access_for(calls.iter().filter_map(|call| match call.operation {
-            BatchOperation::Acquire(attempt) => Some(&attempt.value_spec),
+        let access = self.access_for(calls.iter().filter_map(|call| match call.operation {
+            BatchOperation::Acquire(attempt) => Some((call.key, &attempt.value_spec)),
             BatchOperation::Release(..) => None,
         }));
         let outcome = self.runner.run_admitted(self.caller, (calls[0].key, access), encode).await;
@@ -262,9 +262,19 @@ impl ScriptedStore<'_> {
     /// A restart guard acts as a freeze on a script that could grant a `LOCK.*` hold, to the `caller` or to a waiter.
     #[inline]
     fn known_state(&self, input: &GrantInput<'_>, caller: Option<&ValueSpec>, may_have_group: bool) -> KnownLockState {
-        let is_guarded =
-            self.runner.leases.may_be_guarded(input.key) && candidates(input, caller).any(|spec| !spec.is_set_nx());
+        let leases = &self.runner.leases;
+        let is_stopped = |spec: &ValueSpec| !spec.is_set_nx() || leases.may_guard_library_lock(input.key);
+        let is_guarded = leases.may_be_guarded(input.key) && candidates(input, caller).any(is_stopped);
         KnownLockState { is_frozen: is_guarded || self.runner.freezes.is_frozen(input.key), may_have_group }
+    }
+
+    /// The access of a script that asks for these holds.
+    #[inline]
+    fn access_for<'b>(&self, mut holds: impl Iterator<Item = (&'b LockKey, &'b ValueSpec)>) -> Access {
+        match holds.any(|(key, spec)| !spec.is_set_nx() || self.runner.leases.policy_of(key).is_guarded()) {
+            true => Access::GuardedGrant,
+            false => Access::Grant,
+        }
     }
 
     /// Runs the script that `encode` returns, which is told whether `key` may have a group. If the script meets an unexpected
@@ -382,12 +392,6 @@ impl ScriptedStore<'_> {
 #[inline]
 fn candidates<'a>(input: &'a GrantInput<'_>, caller: Option<&'a ValueSpec>) -> impl Iterator<Item = &'a ValueSpec> {
     caller.into_iter().chain(input.offered_waiters.iter().map(|offer| &offer.value_spec))
-}
-
-/// The access of a script that asks for a hold with one of these values.
-#[inline]
-fn access_for<'a>(values: impl IntoIterator<Item = &'a ValueSpec>) -> Access {
-    if values.into_iter().all(ValueSpec::is_set_nx) { Access::Grant } else { Access::NativeGrant }
 }
 
 #[inline]

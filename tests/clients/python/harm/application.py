@@ -48,6 +48,8 @@ class Application:
                 self._faults.restart_node(self._random.randrange(2))
             case "freeze":
                 self._run_frozen()
+            case "guard":
+                self._run_guarded()
             case "empty-restart":
                 self._faults.restart_empty()
                 self._locks.release_leftovers()
@@ -69,9 +71,20 @@ class Application:
             self._nodes[1].call("LOCK.THAW", "*")
             self._await_freezes(0)
 
+    def _run_guarded(self):
+        self._faults.restart_with_node()
+        self._locks.refusal = "-UNAVAILABLE the restart guard" if self._nodes else None
+        self._steps.run()
+        self._comparison.compare_keys()
+        self._locks.refusal = None
+        if self._nodes and self._nodes[1].call("LOCK.ENDGUARD") != 1:
+            self._comparison.report.add("the guard has ended early", "LOCK.ENDGUARD found none")
+        with self._comparison.timers.suspended():
+            self._comparison.subject.settle()
+
     def _await_freezes(self, count):
         eventually(
             f"both nodes enforce {count} freezes",
             lambda: all(node.metric("lockgate_freezes") == count for node in self._nodes),
         )
-        self._locks.is_frozen = count > 0
+        self._locks.refusal = "-FROZEN" if count else None

@@ -3,6 +3,8 @@
 import time
 from typing import NamedTuple
 
+from servers.wait import eventually
+
 from .recovery import classify_loss_recovery, is_lengthened_by_stall, is_same_lease
 from .snapshot import take_snapshot
 
@@ -28,6 +30,22 @@ class Faults:
 
     def restart_node(self, number):
         self._inject_lossless(lambda side: side.nodes and side.restart_node(number))
+
+    def restart_with_node(self):
+        """Kills a node that has granted a short lease, restarts the servers with their data, and waits for the restart guard."""
+        with self._comparison.timers.suspended():
+            for side in self._comparison.sides:
+                for node in side.nodes[:1]:
+                    node.call("LOCK.ACQUIRE", "probe:guard", "probe", "TTL", 60_000)
+                    node.call("LOCK.RELEASE", "probe:guard", "probe")
+                    node.kill()
+                side.topology.restart()
+                for node in side.nodes[:1]:
+                    node.start()
+                for node in side.nodes:
+                    eventually("the guard has begun", lambda node=node: b"end-guard" in (node.call("LOCK.HEALTH")[b"grant_obstacle"] or b""))
+                if not side.nodes:
+                    side.settle()
 
     def restart_empty(self):
         self._inject_loss(lambda side: side.topology.restart_empty(), loaded={})

@@ -21,7 +21,8 @@ class Locks:
         self._facts.keys.update(self._keys)
         self._facts.native.update(NATIVE_KEYS)
         self.tokens = {}
-        self.is_frozen = False
+        # The start of the error with which a free lock is refused at present.
+        self.refusal = None
 
     def step(self):
         key = self._random.choice(self._keys)
@@ -41,9 +42,9 @@ class Locks:
         def acquire(lock):
             return lock.acquire(blocking=False, token=token)
 
-        if self.is_frozen:
+        if self.refusal:
             if key not in self.tokens:
-                self._expect_frozen(key, native, acquire)
+                self._expect_refusal(key, native, acquire)
         elif self._call("acquire", key, native, acquire, succeeds=key not in self.tokens):
             self.tokens[key] = token
             self._facts.protected.add(key)
@@ -92,10 +93,10 @@ class Locks:
             self._comparison.report.add("a lock misbehaved", f"{action} of {key} gave {reply!r}")
         return reply is True
 
-    def _expect_frozen(self, key, native, library):
+    def _expect_refusal(self, key, native, library):
         reply = outcome_of(self._bind(key, native, library), self._comparison.subject)
-        if not str(reply).startswith("-FROZEN"):
-            self._comparison.report.add("a lock was not frozen", f"acquire of {key} gave {reply!r}")
+        if not str(reply).startswith(self.refusal):
+            self._comparison.report.add("a lock was not refused", f"acquire of {key} gave {reply!r}")
 
     def _bind(self, key, native, library):
         """Returns a function that makes the call on a side, through a node that is drawn now."""

@@ -29,7 +29,7 @@ SCENARIOS = {
     # These have a longer grace, because a stall of half of it looks like a network partition there.
     "ordinary-sentinel": Scenario(OrdinaryDay, WithSentinel, [], has_idle_node=True, cold_start=ColdStart(grace="6s")),
     "ordinary-cluster": Scenario(OrdinaryDay, Cluster, [], has_idle_node=True, cold_start=ColdStart(grace="6s")),
-    "server": Scenario(Application, OneServer, ["restart", "restart", *LOSSES, "freeze", "node-restart"]),
+    "server": Scenario(Application, OneServer, ["restart", "restart", *LOSSES, "freeze", "node-restart", "guard"]),
     "sentinel": Scenario(Application, WithSentinel, ["failover", "restart", *LOSSES, "freeze", "node-restart"]),
     "cluster": Scenario(Application, Cluster, ["restart", "empty-restart", "flush-and-restore", "freeze", "node-restart"]),
     "rules": Scenario(WideRule, OneServer, ["restart", *LOSSES]),

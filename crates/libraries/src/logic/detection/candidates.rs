@@ -23,6 +23,10 @@ const RETRY_INTERVAL_MIN_MS: u64 = 1;
 const WAITER_RETRIES_MIN: u32 = 10;
 const WAITER_WAIT_MIN_MS: u64 = 2000;
 
+/// A release may come this many leases after the end of its own, and at most that late.
+const LATE_LEASES: u64 = 3;
+const LATE_MAX_MS: u64 = 3_600_000;
+
 /// The calls that have tried to store one token in a key. `C` is what the caller keeps about their client.
 #[derive(Debug, Clone)]
 pub struct Attempt<C> {
@@ -51,6 +55,11 @@ impl<C> Attempt<C> {
     /// Whether its client may still be waiting, if it was refused.
     pub fn is_recent(&self, now: MonotonicTime) -> bool {
         now < self.last_at.plus_ms(RETRY_WINDOW_MS)
+    }
+
+    fn late_until(&self) -> MonotonicTime {
+        let lease_ms = self.until.micros_since(self.last_at) / 1000;
+        self.until.plus_ms(lease_ms.saturating_mul(LATE_LEASES).min(LATE_MAX_MS))
     }
 
     fn is_suspected_waiter(&self) -> bool {
@@ -145,7 +154,7 @@ impl<C> Candidates<C> {
     /// Forgets the oldest keys of the largest families, so that a flood of sessions does not displace a lock.
     #[cold]
     fn make_room(&mut self, now: MonotonicTime) -> usize {
-        self.expire(now);
+        self.forget_where(|attempt| attempt.until <= now && !attempt.is_recent(now));
         let mut keys: Vec<_> = self
             .by_key
             .iter()
@@ -218,9 +227,12 @@ impl<C> Candidates<C> {
         }
     }
 
-    /// Forgets the attempts that can neither hold their key nor wait for it any more.
+    /// Forgets the attempts whose clients can neither hold their key, wait for it, nor be late with its release any more.
     pub fn expire(&mut self, now: MonotonicTime) {
-        let is_over = |attempt: &Attempt<C>| attempt.until <= now && !attempt.is_recent(now);
+        self.forget_where(|attempt| attempt.late_until() <= now && !attempt.is_recent(now));
+    }
+
+    fn forget_where(&mut self, is_over: impl Fn(&Attempt<C>) -> bool + Copy) {
         self.extract_where(|candidate| candidate.attempts.iter().any(is_over), is_over);
         self.by_key.shrink_to(2 * self.by_key.len());
         self.count_by_family.shrink_to(2 * self.count_by_family.len());

@@ -120,7 +120,7 @@ fn a_flood_of_data_stays_within_the_limit_and_does_not_displace_a_lock() {
     assert!(forgotten > 4900);
     assert!(candidates.find(stable_key_hash(0, b"order:1"), stable_hash(&[TOKEN])).is_some());
     assert!(candidates.get(stable_key_hash(0, b"session:4999")).is_some());
-    candidates.expire(at(100_000));
+    candidates.expire(at(1_000_000));
     assert_eq!(candidates.size_bytes(), 0);
 }
 
@@ -361,7 +361,7 @@ fn an_attempt_is_kept_for_as_long_as_its_key_is_renewed() {
     };
     candidates.record(1, key, family("leader:1"), attempt);
     candidates.renew(1, || Some(at(30_000)));
-    for (now_ms, is_kept) in [(29_000, true), (30_000, false)] {
+    for (now_ms, is_kept) in [(119_000, true), (120_000, false)] {
         candidates.expire(at(now_ms));
         assert_eq!(candidates.get(1).is_some(), is_kept);
     }

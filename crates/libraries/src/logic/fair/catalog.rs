@@ -41,6 +41,8 @@ struct KnownScript {
     /// A release script that is busy with known locks must not miss the first release in a new family.
     on_undetected_keys: Sampler,
     in_new_families: SampleRate,
+    /// A semaphore may refuse its first client only after days, and is no lock until that is seen.
+    for_refusals: SampleRate,
 }
 
 #[derive(Debug, Default)]
@@ -80,7 +82,7 @@ impl ScriptCatalog {
         &mut self,
         name_hash: u64,
         undetected_family: Option<u64>,
-        now: impl FnOnce() -> MonotonicTime,
+        now: impl Fn() -> MonotonicTime,
         digest: impl FnOnce() -> Option<ScriptDigest>,
     ) -> Option<ScriptFacts> {
         if !self.by_name.contains_key(&name_hash) {
@@ -89,8 +91,10 @@ impl ScriptCatalog {
         let script = self.by_name.get_mut(&name_hash)?;
         let is_sampled = match undetected_family {
             Some(family) => {
-                script.on_undetected_keys.count_call()
-                    | self.family_samples.try_take(name_hash ^ family, &mut script.in_new_families, now)
+                let has_never_refused = matches!(script.role, Some((ScriptRole::Adds, _)));
+                (script.on_undetected_keys.count_call()
+                    | self.family_samples.try_take(name_hash ^ family, &mut script.in_new_families, &now))
+                    || (has_never_refused && script.for_refusals.try_take(now()))
             }
             None => script.on_locks.count_call(),
         };
@@ -117,6 +121,7 @@ impl ScriptCatalog {
             on_locks: Sampler::default(),
             on_undetected_keys: Sampler::default(),
             in_new_families: SampleRate::default(),
+            for_refusals: SampleRate::default(),
         };
         has_room.then(|| self.by_name.entry(name_hash).or_insert(script))
     }

@@ -34,7 +34,7 @@ impl Sampler {
     }
 }
 
-/// Limits the rate at which one script is sampled in new families.
+/// Limits the rate at which one script is sampled beyond its [`Sampler`].
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct SampleRate {
     /// The time at which the script will have earned back all the samples that it has taken.
@@ -42,7 +42,7 @@ pub(super) struct SampleRate {
 }
 
 impl SampleRate {
-    fn try_take(&mut self, now: MonotonicTime) -> bool {
+    pub fn try_take(&mut self, now: MonotonicTime) -> bool {
         let has_sample = self.refilled_at.micros_since(now) < FAMILY_SAMPLES_SAVED_MAX * FAMILY_SAMPLE_INTERVAL_US;
         if has_sample {
             self.refilled_at = MonotonicTime(self.refilled_at.max(now).0 + FAMILY_SAMPLE_INTERVAL_US);

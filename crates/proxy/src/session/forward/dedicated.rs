@@ -173,6 +173,7 @@ impl DedicatedForwarder<'_> {
             && plan_dedicated_command(table, &command[frame.name_range.clone()], &split_args(command)).is_stateless()
             && observation.can_be_pipelined()
             && observation.find_open_epochs(&self.locks.callers(client, auth).as_service)
+            && !observation.may_be_stopped()
     }
 
     /// Handles the incomplete command in `rest`, which is streamed if it is big.

@@ -358,7 +358,9 @@ impl SharedForwarder<'_> {
         }
         let service = &callers.as_service;
         let has_recovered = match &mut plan {
-            WritePlan::Observe(observation) => observation.can_be_pipelined() && observation.find_open_epochs(service),
+            WritePlan::Observe(observation) => {
+                observation.can_be_pipelined() && observation.find_open_epochs(service) && !observation.may_be_stopped()
+            }
             _ => false,
         };
         let observation = match plan {

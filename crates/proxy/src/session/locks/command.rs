@@ -57,6 +57,7 @@ impl LockClient {
         if let Some(mut observation) = self.plan_guarded_write(&sender, &as_byte_slices(&guard.guarded_command))
             && self.wait_for_recovery(conn, &mut observation).await?
         {
+            self.admit(conn, &mut observation, true).await?;
             return read_around(conn, vec![*observation], async |conn| run_lock_guard(conn, guard, &lock_link).await)
                 .await;
         }

@@ -16,7 +16,8 @@ use crate::session::{Client, Connection, DedicatedBackend, Disconnected, SerialE
 use crate::wire::encoded;
 use lockgate_core::domain::Db;
 use lockgate_engine::{
-    EventClient, LockKeyRule, LockKeyRules, Observation, RuleEffect, SentWrite, WriteCommand, WritePlan, WriteSource,
+    AdmissionCallers, EventClient, LockKeyRule, LockKeyRules, Observation, RuleEffect, SentWrite, WriteCommand,
+    WritePlan, WriteSource,
 };
 use lockgate_resp::commands::CommandEntry;
 use lockgate_resp::protocol::args::args;
@@ -58,6 +59,10 @@ impl WriteSource for SessionSource<'_> {
     fn client(&self) -> Arc<EventClient> {
         let Sender { client, auth, .. } = self.sender;
         LockCallers::get_or_refresh(&mut self.callers.borrow_mut(), client, auth).event_client.clone()
+    }
+
+    fn script_text(&self, digest: &[u8]) -> Option<Arc<[u8]>> {
+        self.sender.client.worker.shared.servers.scripts().text(&digest.to_ascii_lowercase().try_into().ok()?)
     }
 
     fn can_refuse_script(&self) -> bool {
@@ -212,6 +217,22 @@ impl LockClient {
             Err(error) => ReplyLoss::Refused(format!("-{error}").as_bytes().into()),
         };
         Err(conn.client.output.error_for_loss(&loss).map_or(SerialError::Disconnected, SerialError::Reply))
+    }
+
+    /// Fails with the reply of an attempt that a freeze or a restart guard stops. Call it after [`Self::wait_for_recovery`]. A command
+    /// that `is_enclosed` in another has no reply of its own.
+    pub async fn admit(&mut self, conn: &Connection, observation: &mut Observation, is_enclosed: bool) -> SerialResult {
+        if !observation.may_be_stopped() {
+            return Ok(());
+        }
+        let callers = self.callers(&conn.client, &conn.auth).clone();
+        let readers = AdmissionCallers { client: &callers.as_client, service: &callers.as_service };
+        match conn.while_connected(Box::pin(observation.admit(readers, (!is_enclosed).then_some(callers.resp)))).await?
+        {
+            Ok(None) => Ok(()),
+            Ok(Some(refusal)) => Err(SerialError::Reply(refusal)),
+            Err(stop) => Err(SerialError::reply(stop)),
+        }
     }
 }
 

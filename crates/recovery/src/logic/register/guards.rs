@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::hash::stable_hash;
-use lockgate_core::recovery::SlotSet;
+use lockgate_core::recovery::{SHORT_LEASE_MAX_MS, SlotSet};
 
 use super::fields::{StoredGuard, StoredGuards};
 use crate::logic::RoundTrip;
@@ -186,6 +186,14 @@ impl Guards {
     pub fn end_in(&self, slot: u16, now: MonotonicTime) -> Option<MonotonicTime> {
         let guards = self.by_id.values().filter(|guard| guard.slots.contains(slot));
         guards.map(|guard| guard.until).max().filter(|until| *until > now)
+    }
+
+    /// Like [`Self::end_in`], for the guards of missing nodes, and only for as long as a short lease of theirs can last.
+    pub fn short_end_in(&self, slot: u16, now: MonotonicTime) -> Option<MonotonicTime> {
+        let guards = self.by_id.values().filter(|guard| guard.node_hash != 0 && guard.slots.contains(slot));
+        let excess_us = |guard: &Guard| guard.length_ms.saturating_sub(SHORT_LEASE_MAX_MS).saturating_mul(1000);
+        let ends = guards.map(|guard| MonotonicTime(guard.until.0.saturating_sub(excess_us(guard))));
+        ends.max().filter(|until| *until > now)
     }
 
     pub fn status(&self, now: MonotonicTime) -> Option<GuardStatus> {

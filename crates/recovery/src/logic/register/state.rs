@@ -131,10 +131,6 @@ impl GrantorState {
         slots
     }
 
-    fn strict_limit_ms(&self) -> Option<u64> {
-        self.is_strict.then_some(self.limit.0)
-    }
-
     /// See [`Grantor::lease_max_ms`](super::fields::Grantor::lease_max_ms).
     pub(super) fn lease_max_ms(&self) -> u64 {
         self.strict_limit_ms().unwrap_or(0)
@@ -527,6 +523,15 @@ impl PermitSource for GrantorState {
         }
         let until = self.guards.end_in(slot, now)?;
         Some(GrantStop::RestartGuard { left_ms: until.micros_since(now).div_ceil(1000) })
+    }
+
+    fn library_stop_in(&self, slot: u16, now: MonotonicTime) -> Option<GrantStop> {
+        let until = if self.is_strict { self.guards.short_end_in(slot, now) } else { self.guards.end_in(slot, now) }?;
+        Some(GrantStop::RestartGuard { left_ms: until.micros_since(now).div_ceil(1000) })
+    }
+
+    fn strict_limit_ms(&self) -> Option<u64> {
+        self.is_strict.then_some(self.limit.0)
     }
 
     fn has_grant_stop(&self, now: MonotonicTime) -> bool {

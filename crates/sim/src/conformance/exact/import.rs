@@ -85,7 +85,7 @@ fn import(model: &mut KeyspaceModel, call: ImportCall) -> Result<ExpectedReply, 
     let value = fence.map_or(call.owner.into(), |fence| format!("{}\x1f{fence}{VALUE_SUFFIX}", call.owner));
     model.set(LOCK_KEY, value, call.expiry).inspect_err(|_| model.cover("lock: cannot be written"))?;
     model.cover(if call.expiry == KeyExpiry::Never { "lock: without a lease" } else { "lock: with a lease" });
-    Ok(fence.unwrap_or(0).into())
+    Ok(ExpectedReply::Array(vec![fence.unwrap_or(0).into()]))
 }
 
 /// Sets the counter to the lowest number that is above it and not below the clock or `floor`.

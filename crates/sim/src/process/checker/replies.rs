@@ -83,6 +83,7 @@ impl Checker {
         let code = refusal.split(' ').next().unwrap_or_default();
         let is_full = || request.keys.iter().any(|key| self.may_be_full(key, request.client_id, since_us));
         let was_data = || request.keys.iter().any(|key| self.was_ever(key, since_us, KeyVersion::is_data));
+        let has_passed_half = |lease: &Lease| matches!(lease, Lease::Ms(ms) if since_us + *ms * 500 <= self.now_us);
         let is_brief =
             |lease: &Lease| matches!(lease, Lease::Ms(ms) if *ms <= RENEWAL_TRIPS * self.plan.max_latency_ms);
         match code {
@@ -115,6 +116,7 @@ impl Checker {
             "QUEUEFULL" if is_full() => {}
             // A waiter that has read its grant from the key renews it, which may take a second attempt with the script's text.
             "UNAVAILABLE" if refusal.contains("did not confirm the grant") && request.leases.iter().any(is_brief) => {}
+            "UNAVAILABLE" if refusal.contains("its lease ended") && request.leases.iter().any(has_passed_half) => {}
             "ERR" if refusal.contains("is not a lock") && was_data() => {}
             _ => self.fail(format!("client {} is answered an error without a cause: {refusal}", request.client_id)),
         }

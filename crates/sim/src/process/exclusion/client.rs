@@ -1,4 +1,4 @@
-//! A client that takes `LOCK.*` locks in every mode, each call through a random node.
+//! A client that takes `LOCK.*` locks in every mode, and locks as a library does, each call through a random node.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,6 +21,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 pub const DATA_VALUE: &str = "cached-data";
 /// A late message can make a copy longer, but never by as much as the lease of an earlier call.
 const LEASE_TOLERANCE_US: u64 = 40_000_000;
+/// A call is split at its spaces, so these have none.
+const RELEASE_SCRIPT: &str = "return(redis.call('get',KEYS[1])==ARGV[1])and(redis.call('del',KEYS[1]))or(0)";
+const EXTEND_SCRIPT: &str = "return(redis.call('get',KEYS[1])==ARGV[1])and(redis.call('pexpire',KEYS[1],ARGV[2]))or(0)";
 const COUNTED_LIMIT: usize = 2;
 /// A long lease that is abandoned blocks its key, so those keys change this often.
 const LONG_KEY_LIFETIME_US: u64 = 15_000_000;
@@ -53,7 +56,12 @@ pub async fn run_client(run: Rc<Run>, id: usize, rng: Rng) {
     };
     while !client.run.world.is_finished() {
         ms(client.rng.u64(1..400)).await;
-        if id < CLIENT_COUNT { client.take_and_hold().await } else { client.keep_long_lease().await }
+        match id {
+            CLIENT_COUNT.. => client.keep_long_lease().await,
+            // A library's lock does not get the further guarantee of `failover.strict`.
+            _ if !client.run.is_strict && client.rng.u8(..5) == 0 => client.hold_library_lock().await,
+            _ => client.take_and_hold().await,
+        }
     }
 }
 
@@ -76,7 +84,7 @@ impl Client {
         let mut connection = self.run.connect(node_index)?;
         self.grantor = Grantor { node_index, fault_count: self.run.fault_counts()[node_index] };
         // An extension does not wait for a peer that has just arrived.
-        let is_extension = command.starts_with("LOCK.EXTEND");
+        let is_extension = command.starts_with("LOCK.EXTEND") || command.contains(EXTEND_SCRIPT);
         let at_call =
             if is_extension { self.run.caught_up_witnesses_of(node_index) } else { self.run.witnesses_of(node_index) };
         command.lines().for_each(|line| _ = connection.send(&line.split_whitespace().collect::<Vec<_>>()));
@@ -215,6 +223,42 @@ impl Client {
                 return self.name_count += 1;
             }
         }
+    }
+
+    /// Takes a key with `SET NX` that native clients take too, and extends and releases it with scripts.
+    async fn hold_library_lock(&mut self) {
+        self.name_count += 1;
+        let name = format!("long{}", self.run.now_us() / LONG_KEY_LIFETIME_US - self.rng.u64(..2));
+        let keys: Vec<String> = self.run.upstream.keys(&name).collect();
+        self.keys = self.rng.choice(keys).into_iter().collect();
+        let key = self.keys[0].clone();
+        let token = format!("{}-0123456789abcdef", self.owner());
+        let ttl_ms = if self.rng.bool() { self.draw_ttl_ms() } else { self.run.short_ttl_max_ms };
+        let asked_us = self.run.now_us();
+        let until_us = asked_us + ttl_ms * 1000;
+        let mut hold = Hold { limit: 1, asked_us, until_us, grantor: self.grantor, witnesses: self.witnesses };
+        let mut is_held =
+            matches!(self.call(&format!("SET {key} {token} NX PX {ttl_ms}")).await, Some(Reply::Bytes(_)));
+        while is_held {
+            self.acknowledge(hold);
+            ms(self.rng.u64(..3000)).await;
+            if self.run.now_us() >= hold.until_us || self.run.world.is_finished() || self.rng.u8(..8) == 0 {
+                break;
+            }
+            if self.rng.bool() {
+                self.limit_holds(0);
+                self.call(&format!("EVAL {RELEASE_SCRIPT} 1 {key} {token}")).await;
+                break;
+            }
+            let ttl_ms = self.draw_ttl_ms();
+            let earlier_until_us = hold.until_us;
+            hold.until_us = self.run.now_us() + ttl_ms * 1000;
+            self.limit_holds(hold.until_us);
+            let reply = self.call(&format!("EVAL {EXTEND_SCRIPT} 1 {key} {token} {ttl_ms}")).await;
+            is_held = reply == Some(Reply::Integer(1)) && self.run.now_us() < earlier_until_us;
+        }
+        self.name_count += 1;
+        self.keys.clear();
     }
 
     /// Takes a key that no other client uses, and keeps asking for it under another name. So a lease that is lost gets a second holder.

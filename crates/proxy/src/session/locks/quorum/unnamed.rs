@@ -1,6 +1,7 @@
 //! Finds an attempt to take a lock whose key no rule names. A quorum would keep it on the first master only, like data. No I/O.
 
 use lockgate_core::detect::to_family_glob;
+use lockgate_core::fair::is_redisson_token;
 use lockgate_engine::LockKeyRules;
 use lockgate_resp::commands::lock_scripts::is_eval_command;
 use lockgate_resp::protocol::args::args;
@@ -8,10 +9,12 @@ use lockgate_resp::protocol::inline::truncate_at_nul;
 use lockgate_resp::protocol::number::parse_safe_integer;
 
 const EXPIRY_OPTIONS: [&[u8]; 4] = [b"px", b"ex", b"pxat", b"exat"];
+const REDISSON_PREFIX: &[u8] = b"redisson_";
+const SYMFONY_WRITER: &[u8] = b"\"__write__\"";
 /// A longer name is cut in the error.
 const SHOWN_KEY_MAX_BYTES: usize = 200;
 
-/// The first key without a rule, if `command` is a `SET NX` with an expiry or a known lock script. `is_known_script` gets the command's
+/// The first key without a rule, if `command` is a `SET NX` with an expiry or a lock script that Lockgate recognizes. `is_known_script` gets the command's
 /// name and its first argument.
 pub fn find_unnamed_lock<'a>(
     rules: &LockKeyRules,
@@ -36,7 +39,13 @@ pub fn find_unnamed_lock<'a>(
     }
     let script = argv.next()?;
     let key_count = usize::try_from(parse_safe_integer(argv.next()?, 1)?).ok()?;
-    argv.take(key_count).find(|key| rules.is_unnamed(key)).filter(|_| is_known_script(name, script))
+    let keys = argv.clone().take(key_count);
+    let unnamed = keys.clone().find(|key| rules.is_unnamed(key))?;
+    // The other keys of these libraries only accompany the lock.
+    let is_lock = keys.take(1).any(|first| first == unnamed && !first.starts_with(REDISSON_PREFIX));
+    let has_profile =
+        || argv.skip(key_count).any(is_redisson_token) || memchr::memmem::find(script, SYMFONY_WRITER).is_some();
+    ((is_lock && has_profile()) || is_known_script(name, script)).then_some(unnamed)
 }
 
 /// The error reply for such a key, with the rule to add.
@@ -71,6 +80,9 @@ mod tests {
             ("EVALSHA known 2 lock:1 job x 5", Some("job")),
             ("EVALSHA known 1 lock:1 x 5", None),
             ("EVALSHA other 1 job x 5", None),
+            ("EVALSHA other 1 job 30000 3f2b8c1e-5d4a-4b6f-9c7e-0a1b2c3d4e5f:17", Some("job")),
+            ("EVALSHA other 2 lock:1 queue 30000 3f2b8c1e-5d4a-4b6f-9c7e-0a1b2c3d4e5f:17", None),
+            ("EVALSHA other 1 redisson_lock_queue:{lock:1} 3f2b8c1e-5d4a-4b6f-9c7e-0a1b2c3d4e5f:17", None),
             ("SET job x NX", None),
             ("SET job nx PX 5", None),
             ("SET lock:1 x NX PX 5", None),

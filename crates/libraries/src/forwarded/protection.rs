@@ -1,0 +1,104 @@
+//! Gives a forwarded attempt the admission of a `SET NX`, and the leases that a forwarded command has set the confirmation of a native one.
+
+use futures_util::future::{LocalBoxFuture, try_join_all};
+use lockgate_core::domain::Resp;
+use lockgate_node::error::{LockError, Unconfirmed};
+use lockgate_store::forwarded::{ObservedWrite, WriteEffect};
+use lockgate_upstream::call::caller::LinkCaller;
+
+use super::observation::{Interests, Observation};
+use crate::admission::{AttemptForm, LibraryAttempt, STOPPED_LEASE_MS, Stops, Verdict};
+use crate::logic::fair::RefusalReply;
+
+/// The command tries to take one of its keys.
+#[derive(Clone, Copy)]
+pub(super) struct KeyAttempt {
+    pub stops: Stops,
+    pub is_set_nx: bool,
+}
+
+/// Who reads the keys of an attempt that may be stopped.
+#[derive(Clone, Copy)]
+pub struct AdmissionCallers<'a> {
+    pub client: &'a LinkCaller,
+    pub service: &'a LinkCaller,
+}
+
+impl Observation {
+    /// If not, the command is sent without [`Self::admit`].
+    #[inline]
+    pub fn may_be_stopped(&self) -> bool {
+        let store = &self.interests.targets.node.store;
+        self.write.keys.iter().zip(&self.interests.keys).any(|(key, interest)| {
+            interest
+                .taking
+                .is_some_and(|taking| LibraryAttempt { store, key: &key.key, stops: taking.stops }.may_be_stopped())
+        })
+    }
+
+    /// Returns the reply of a command that must not run. `resp` is `None` if the command has no reply of its own, as in a transaction.
+    pub async fn admit(
+        &mut self,
+        callers: AdmissionCallers<'_>,
+        resp: Option<Resp>,
+    ) -> Result<Option<Vec<u8>>, LockError> {
+        let Observation { write, interests, .. } = self;
+        let Interests { targets, client, keys, .. } = interests;
+        let script = keys.iter().zip(&write.keys).find_map(|(interest, key)| Some((interest.attempt.clone()?.1, key)));
+        let is_waiting = script.as_ref().is_some_and(|(script, _)| script.is_waiting());
+        for (key, interest) in write.keys.iter().zip(keys) {
+            let Some(KeyAttempt { stops, is_set_nx }) = interest.taking else { continue };
+            let stops = match (stops, resp) {
+                (Stops::NamedFreeze, None) => continue,
+                (_, None) => Stops::Guard,
+                (stops, Some(_)) => stops,
+            };
+            let (form, caller) = match is_set_nx {
+                true => (AttemptForm::SetNx, callers.client),
+                false => (AttemptForm::Script(&write.tokens), callers.service),
+            };
+            let attempt = LibraryAttempt { store: &targets.node.store, key: &key.key, stops };
+            let stop = match attempt.admit(form, is_waiting, caller).await {
+                Verdict::Run => continue,
+                Verdict::RefuseAsHeld(stop) if stops == Stops::NamedFreeze || !is_set_nx => stop,
+                // The command refuses by itself, in whichever form it has.
+                Verdict::RefuseAsHeld(_) => continue,
+                Verdict::RunAsHolder => {
+                    interest.taking = None;
+                    continue;
+                }
+                Verdict::Fail(stop) => return Err(stop),
+            };
+            let refusal = match &script {
+                Some((script, first)) => script.refuse_while_stopped(&targets.fair, &first.key, client),
+                None => is_set_nx.then_some(RefusalReply::Nil),
+            };
+            return refusal.zip(resp).map(|(reply, resp)| Some(reply.encode(resp, STOPPED_LEASE_MS))).ok_or(stop);
+        }
+        Ok(None)
+    }
+}
+
+impl Interests {
+    /// What the client's reply has to wait for, if anything.
+    #[inline]
+    pub(super) fn confirmation(
+        &self,
+        write: &ObservedWrite,
+        effects: &[WriteEffect],
+    ) -> Option<LocalBoxFuture<'static, Result<(), Unconfirmed>>> {
+        let confirmation = &self.targets.fair.confirmation;
+        let leases = write.keys.iter().zip(&self.keys).zip(effects).filter_map(|((key, interest), effect)| {
+            let lease_ms = effect.set_lease_ms.filter(|ms| confirmation.is_needed_for_forwarded(&key.key, *ms))?;
+            let is_grant =
+                interest.taking.is_some_and(|taking| taking.stops != Stops::NamedFreeze && !taking.is_set_nx);
+            Some((key.key.clone(), lease_ms, is_grant))
+        });
+        let leases: Vec<_> = leases.collect();
+        let confirmation = (!leases.is_empty()).then(|| confirmation.clone())?;
+        Some(Box::pin(async move {
+            let all = leases.iter().map(|(key, ms, is_grant)| confirmation.confirm_forwarded(key, *ms, *is_grant));
+            try_join_all(all).await.map(drop)
+        }))
+    }
+}
