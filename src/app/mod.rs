@@ -68,8 +68,9 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     let config = Arc::new(loaded.config.clone());
     let (embedded, master_source) = prepare_upstream(&config)?;
     let live = Arc::new(LiveConfig::new(loaded.config));
-    let logger = Arc::clone(&log);
-    live.on_change(move |config| logger.set_level(config.log.level));
+    // The log is flushed when this function drops it, which threads that outlive it must not prevent.
+    let logger = Arc::downgrade(&log);
+    live.on_change(move |config| logger.upgrade().into_iter().for_each(|log| log.set_level(config.log.level)));
     let mut running = proxy::start_proxy(Arc::clone(&config), Arc::clone(&live), master_source, &mut inheritance)?;
     if pending_take_over.as_ref().is_some_and(|pending| pending.is_old_process_ready)
         && let Err(why) = running.handle().wait_until_ready(TAKE_OVER_READY_TIMEOUT + config.failover.grace)

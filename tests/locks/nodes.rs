@@ -587,7 +587,9 @@ fn a_node_alone_sends_nothing_but_a_ping_every_few_seconds() {
         client.releases("k", "ann");
     }
     let seen = monitor.lines_during(Duration::from_millis(3500));
-    assert!(seen.iter().all(|command| !["PUBLISH", "INFO"].contains(&command.as_str())), "{seen:?}");
+    let count = |name: &str| seen.iter().filter(|command| *command == name).count();
+    // An update of the register asks whether the master evicts keys.
+    assert!(count("PUBLISH") == 0 && count("INFO") <= count("HGETALL"), "{seen:?}");
 }
 
 #[test]

@@ -34,7 +34,7 @@ const KEY_COMMANDS: [&str; 18] = [
     "LOCK.HISTORY pay:1",
 ];
 const STATUS_COMMANDS: [&str; 4] = ["LOCK.STATS", "LOCK.HEALTH", "LOCK.NODES", "LOCK.FREEZES"];
-const ADMIN_COMMANDS: [&str; 14] = [
+const ADMIN_COMMANDS: [&str; 15] = [
     "LOCK.GRAPH",
     "LOCK.DEADLOCKS",
     "LOCK.SLOWLOG GET",
@@ -49,6 +49,7 @@ const ADMIN_COMMANDS: [&str; 14] = [
     "LOCK.FORGET pay:*",
     "LOCK.ENDGUARD",
     "LOCK.FORCE pay:1",
+    "LOCK.IMPORT pay:2 me TTL 1000",
 ];
 /// These may answer, without anything about other users' locks.
 const OPEN_COMMANDS: [&str; 4] = ["LOCK.PROFILE", "LOCK.HELP", "LOCK.POLL", "LOCK.LIST 0 COUNT 1000"];

@@ -11,15 +11,12 @@ use lockgate_store::probe::ProbeRequest;
 use lockgate_store::{NoPermit, Store};
 use lockgate_upstream::call::caller::LinkCaller;
 
-/// A client that sleeps for the lease in its refusal looks again after this time, because no message announces the end of a stop.
-pub const STOPPED_LEASE_MS: u64 = 1000;
-
 /// What can stop an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stops {
     /// The key is known to be a lock.
     All,
-    /// The attempt is part of a larger command, such as a transaction.
+    /// The attempt is part of a larger command, such as a transaction or `MSETNX`.
     Guard,
     /// The key is not detected yet, so only a freeze that names its prefix says that it is a lock.
     NamedFreeze,

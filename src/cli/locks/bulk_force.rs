@@ -46,6 +46,10 @@ pub(super) fn force_matching<S: HoldSource>(
     if let Some(wanted) = &filter.owner {
         holds.retain(|hold| owner_matches(&source.shown_owner(&hold.record), wanted.as_bytes()));
     }
+    let unknown = holds.iter().filter(|hold| hold.client.describe().is_empty()).count();
+    if client.is_some() && unknown > 0 {
+        eprintln!("note: --client cannot select {unknown} of the locks, because no running node knows their clients");
+    }
     holds.retain(|hold| client.is_none_or(|wanted| hold.client.matches(wanted)));
     if holds.is_empty() {
         let hint = "; --owner takes a name as 'locks list' shows it, or its leading parts, such as HOST:PID";

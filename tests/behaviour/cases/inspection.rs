@@ -39,9 +39,9 @@ fn info_is_a_flat_array_in_resp2_and_a_map_in_resp3(fixture: &Fixture) {
     let fields = ["key", "held", "owner", "fence", "ttl", "priority", "acquired_at", "meta", "waiters", "node"];
     let fence = two.run("LOCK.ACQUIRE orders:1 ann TTL 60000 META note PRIORITY low").int();
     let raw = two.call(&["LOCK.INFO", "orders:1"]);
-    assert!(raw.starts_with(b"*42\r\n"), "{}", raw.escape_ascii());
+    assert!(raw.starts_with(b"*44\r\n"), "{}", raw.escape_ascii());
     let raw = three.call(&["LOCK.INFO", "orders:1"]);
-    assert!(raw.starts_with(b"%21\r\n"), "{}", raw.escape_ascii());
+    assert!(raw.starts_with(b"%22\r\n"), "{}", raw.escape_ascii());
     for client in [&mut two, &mut three] {
         let info = client.run("LOCK.INFO orders:1");
         for field in fields {

@@ -1,10 +1,10 @@
 //! A library's lock has no second holder although its node and the master fail together.
 
-use super::guards::{GRACE, ask_until_decided, start};
+use super::guards::{GRACE, acquire_for, ask_until_decided, start};
 use lockgate_testkit::client::key;
 use lockgate_testkit::deployment::Deployment;
 use lockgate_testkit::upstream::{Failure, UpstreamKind};
-use lockgate_testkit::{Reply, Wire, eventually};
+use lockgate_testkit::{Admin, Reply, Wire, eventually};
 
 const RULES: &str =
     "lock_keys = [{ match = '*cheap*', fair = true, restart_guard = false }, { match = '*', fair = true }]\n";
@@ -85,6 +85,9 @@ fn assert_no_second_holder(topology: UpstreamKind, failure: Failure) {
         let replies = [set_nx(&mut rival, "order:1", 2, 1000), take_hash(&mut rival, "hash:1", 2, 1000)];
         assert!(replies.iter().all(is_guarded), "{replies:?}");
     }
+    for form in [format!("SETNX {} {}", key("order:1"), token(2)), format!("SET {} {} NX GET PX 1000", key("order:1"), token(2))] {
+        assert!(is_guarded(&rival.run(&form)), "{form}");
+    }
     assert_eq!(set_nx(&mut rival, "order:5", 2, 60_000), Reply::Nil, "a waiter goes on waiting");
     for name in ["order:2", "order:3"] {
         assert_eq!(set_nx(&mut rival, name, 2, 1000), Reply::Nil, "{name}");
@@ -138,6 +141,27 @@ fn attempts_that_have_waited_for_the_recovery_meet_the_guard() {
             });
         }
     });
+}
+
+#[test]
+fn a_lock_that_was_taken_before_its_detection_is_copied_and_a_restarted_node_knows_its_family() {
+    let mut deployment = start(UpstreamKind::OneServer, &format!("{GRACE}{RULES}"));
+    deployment.await_first_grants();
+    let mut holder = deployment.nodes[0].wire();
+    (0..3).zip([1000, HOUR_MS, 60_000]).for_each(|(number, ms)| _ = set_nx(&mut holder, &format!("order:{number}"), 1, ms).text());
+    eval(&mut holder, RELEASE, "order:0", &[&token(1)]);
+    let metrics = |node: usize| Admin::of(&deployment.nodes[node]).ask("GET", "/metrics").body;
+    eventually("the locks are adopted", || metrics(0).contains("\nlockgate_reclaim_leases 2\n").then_some(()));
+    // This returns when the peer has read the bound, and has the earlier copies.
+    acquire_for(&deployment, 0, "later", HOUR_MS);
+    fail_together(&mut deployment, Failure::EmptyRestart);
+    ask_until_decided(&mut deployment.client(1), &key("free")).unwrap_err();
+    assert_eq!(deployment.client(1).get("order:1").text(), token(1));
+    let mut master = deployment.upstream.master().side_wire();
+    eventually("the family is stored again", || (master.run("EXISTS lockgate:detected") == Reply::Int(1)).then_some(()));
+    deployment.restart_node(0);
+    let reply = set_nx(&mut deployment.nodes[0].wire(), "order:2", 2, 1000);
+    assert!(reply.is_error("UNAVAILABLE"), "{reply:?}");
 }
 
 #[test]

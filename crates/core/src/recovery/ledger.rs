@@ -186,7 +186,7 @@ impl Ledger {
                 match record.origin {
                     Origin::Take | Origin::Extension => self.claim(at, record.number, now),
                     Origin::WriteToLock(number) => self.claim(at, number, now),
-                    // A copy is a `LOCK.*` hold, so a later state of it would have been recorded as a lock.
+                    // A later state of a copy may be data, and its own node knows better.
                     Origin::Renewal | Origin::Write | Origin::Check | Origin::Copy => {}
                 }
                 if record.origin == Origin::Extension {
@@ -585,8 +585,9 @@ fn role_after(
                 |entry: &&Entry| entry.until > now || entry.omitted.is_some() || entry.fence() == hold.fence.0;
             entry.filter(may_be_held).filter(|entry| entry.role == Role::Lock).map(|_| Role::Lock)
         }
-        // The `LOCK.*` hold has ended unseen. Whoever has written the key since knows whether it is a lock.
+        // The `LOCK.*` hold or the copy has ended unseen. Whoever has written the key since knows whether it is a lock.
         (Origin::Check, None) if entry.is_some_and(|entry| entry.role == Role::Lock && entry.fence() > 0) => None,
+        (Origin::Check, None) if entry.is_some_and(|entry| entry.is_copy() && !has_same_holder(entry)) => None,
         _ if hold.is_some() || entry.is_some_and(is_continued) => Some(Role::Lock),
         (Origin::WriteToLock(number), None) if entry.is_none_or(|entry| entry.absent_at <= number) => Some(Role::Lock),
         // A check can have been sent for an earlier lock on the key.

@@ -273,6 +273,11 @@ impl LockService {
         &self.node.sessions
     }
 
+    /// Resolves when this node has tried to read the detected families.
+    pub async fn wait_for_families(&self) {
+        self.libraries.detection_table.wait_for_first_read().await;
+    }
+
     /// Records that a client at `address` has connected or disconnected.
     pub fn on_client_connection(&self, address: std::net::IpAddr, is_open: bool) {
         match is_open {

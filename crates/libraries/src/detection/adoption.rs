@@ -16,6 +16,7 @@ use lockgate_node::hold_id::HoldId;
 use lockgate_store::StoreError;
 use lockgate_store::probe::ProbeRequest;
 use lockgate_telemetry::events::EventClient;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::router::Router;
 
 use super::table::{CandidateKey, DetectionTable, TakeAttempt};
@@ -53,7 +54,10 @@ impl Adoption {
         for CandidateKey { key, attempts, .. } in &keys {
             for attempt in attempts.iter().filter(|attempt| attempt.is_recent(now)) {
                 self.fair.record_waiter(key, attempt);
-                self.adopt_wait(key, attempt);
+                // Its wait would count as a timeout, although it may have ended in a hold that has run out.
+                if !attempt.may_have_run_out(now) {
+                    self.adopt_wait(key, attempt);
+                }
             }
         }
         if !keys.is_empty() {
@@ -141,11 +145,11 @@ impl Adoption {
         }
         if !holders.is_empty() {
             let tokens: Vec<&[u8]> = holders.iter().map(|token| &**token).collect();
-            self.node.store.recovery_store().adopt(&service, key, &tokens).await?;
+            self.adopt(&service, key, &tokens).await?;
         }
         let tokens: Vec<&[u8]> = by_set.iter().map(|attempt| &*attempt.token).collect();
         if !tokens.is_empty()
-            && let Some((index, left_ms)) = self.node.store.recovery_store().adopt(&service, key, &tokens).await?
+            && let Some((index, left_ms)) = self.adopt(&service, key, &tokens).await?
         {
             if !is_recorded(&by_set[index]) {
                 self.fair.remove_poller(key, tokens[index]);
@@ -154,6 +158,12 @@ impl Adoption {
             holders.push(by_set[index].token.clone());
         }
         Ok(holders)
+    }
+
+    async fn adopt(&self, service: &LinkCaller, key: &LockKey, tokens: &[&[u8]]) -> Result<Option<(usize, u64)>, StoreError> {
+        let holder = self.node.store.recovery_store().adopt(service, key, tokens).await?;
+        holder.inspect(|(_, left_ms)| self.fair.protect_adopted(key, *left_ms));
+        Ok(holder)
     }
 
     /// Records that a script's `attempt` holds `key`, which was read as `probe`.

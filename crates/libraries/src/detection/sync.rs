@@ -36,10 +36,12 @@ impl DetectionSync<'_> {
         loop {
             if !self.node.settings.lock_keys.read(LockKeyRules::has_detecting_rules) {
                 table.set_storage_refusal(None);
+                _ = table.first_read.set(());
                 table.sync_requested.notified().await;
                 continue;
             }
             let outcome = self.sync(&router.service_caller(router.url_db())).await;
+            _ = table.first_read.set(());
             let refusal = outcome.as_ref().err().filter(|error| error.is_permanent_refusal());
             table.set_storage_refusal(refusal.map(StoreError::to_string));
             table.needs_read.fetch_or(outcome.is_err(), Ordering::Relaxed);

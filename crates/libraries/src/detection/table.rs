@@ -10,7 +10,7 @@ use lockgate_health::DetectionProblems;
 use lockgate_node::settings::{LockKeyRules, LockSettings};
 use lockgate_telemetry::events::EventClient;
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, SetOnce};
 
 use crate::logic::detection::{Attempt, Candidate, Candidates, Families};
 
@@ -46,6 +46,8 @@ pub struct DetectionTable {
     /// A flush may have deleted the stored copy. It is written again only with the next lock, so that a flushed database stays empty.
     was_flushed: AtomicBool,
     pub(super) sync_requested: Notify,
+    /// Set when the first read of the stored copy has ended, or none is needed.
+    pub(super) first_read: SetOnce<()>,
     /// The number of `detected` messages that this node has sent, plus the lock scripts that it has learnt and the families that it has forgotten.
     pub(super) announced_count: AtomicU64,
     /// How many of the detections in `announced_count` have been written to the stored copy.
@@ -69,6 +71,7 @@ impl DetectionTable {
             needs_read: AtomicBool::new(true),
             was_flushed: AtomicBool::new(false),
             sync_requested: Notify::new(),
+            first_read: SetOnce::new(),
             announced_count: AtomicU64::new(0),
             stored_count: AtomicU64::new(0),
             problems: Mutex::default(),
@@ -214,6 +217,11 @@ impl DetectionTable {
     #[inline]
     pub fn is_adopting(&self) -> bool {
         self.adoption_count.load(Ordering::Relaxed) > 0
+    }
+
+    /// Until then, this node takes the locks of all detected families for data.
+    pub async fn wait_for_first_read(&self) {
+        self.first_read.wait().await;
     }
 
     /// Has the stored families read again, because this node may have missed a message, or the master a write.

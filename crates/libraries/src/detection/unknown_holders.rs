@@ -36,7 +36,9 @@ pub async fn protect_unknown_holders(
         let is_lock = scope.is_declared() || (is_token(value) && scope.is_lock_attempt(value, true, false));
         if is_of_library && is_lock && !is_holder_known(key, &held).await {
             // The next check tries again after an error.
-            let _ = store.recovery_store().adopt_string(&service, key, value).await;
+            if store.recovery_store().adopt_string(&service, key, value).await.is_ok() {
+                fair.protect_adopted(key, held.left_ms.unwrap_or(u64::MAX));
+            }
         }
     };
     // How many checks in a row have found calls in the key's wait queue.

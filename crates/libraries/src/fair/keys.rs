@@ -44,6 +44,16 @@ impl FairKeys {
         &self.table
     }
 
+    /// Has the bound raised or a copy sent for a lease that was granted before it was known to be one. No client waits for that, and both
+    /// go on if the confirmation fails.
+    pub fn protect_adopted(&self, key: &LockKey, left_ms: u64) {
+        if self.confirmation.is_needed_for_forwarded(key, left_ms) {
+            let confirmation = self.confirmation.clone();
+            let key = key.clone();
+            self.node.tasks.spawn(Box::pin(async move { _ = confirmation.confirm_forwarded(&key, left_ms, false).await }));
+        }
+    }
+
     /// Remembers that a first attempt with `token`, which arrived at `at`, was refused. `reply` is a script's.
     pub fn record_refused_attempt(&self, key: &LockKey, token: &[u8], at: MonotonicTime, reply: Option<RefusalReply>) {
         let table = &self.table;

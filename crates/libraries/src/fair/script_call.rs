@@ -9,6 +9,7 @@ use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel, Resp};
 use lockgate_core::fair::KeyProbe;
 use lockgate_locks::call::StopWaiting;
 use lockgate_locks::context::RequestContext;
+use lockgate_node::error::LockError;
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::recovery::Access;
 use lockgate_store::{StoreError, plain};
@@ -23,12 +24,14 @@ use super::keys::FairKeys;
 use super::queue_turn::QueueTurn;
 use super::script_holds::{count_attempt, record_script_holder};
 use super::wake_up::{check_subscribers, watch_waiters};
-use crate::admission::{AttemptForm, LibraryAttempt, STOPPED_LEASE_MS, Stops, Verdict};
+use crate::admission::{AttemptForm, LibraryAttempt, Stops, Verdict};
 use crate::logic::fair::wake_channel::MessageLibrary;
 use crate::logic::fair::{Contender, RefusalReply, ScriptFacts, Turn, WaitStyle};
 
 /// The lease in a refusal if neither the key nor the call has one.
 const DEFAULT_LEASE_MS: u64 = 30_000;
+/// The lease in a refusal during a freeze or a guard, for a client that no watcher would wake at its end.
+const STOPPED_LEASE_MS: u64 = 1000;
 
 /// What the arguments of a lock script and its key's pollers say about a call.
 #[derive(Clone)]
@@ -40,6 +43,7 @@ pub struct ScriptAttempt {
     /// The number of keys, if that is more than one and the script has not been seen to take them all.
     pub untested_key_count: Option<usize>,
     pub has_further_keys: bool,
+    pub lease_ms: Option<u64>,
 }
 
 impl ScriptAttempt {
@@ -75,17 +79,25 @@ impl ScriptAttempt {
         self.contender.first_attempt.is_some()
     }
 
-    /// Refuses a waiting client during a freeze or a restart guard, which keeps its position. `None` if its refusal is not known.
+    /// The reply to a waiting client during a freeze or a restart guard, which keeps its position. `None` if its refusal is not known.
     pub fn refuse_while_stopped(
         &self,
         fair: &FairKeys,
-        key: &LockKey,
-        client: &Arc<EventClient>,
-    ) -> Option<RefusalReply> {
-        let mut attempt = self.begin(fair, key, client, fair.node.clock.now());
-        let reply = self.refusal_reply(&attempt)?;
-        refuse(&mut attempt, Outcome::NotItsTurn, Some(reply));
-        Some(reply)
+        (key, client): (&LockKey, &Arc<EventClient>),
+        resp: Resp,
+    ) -> Option<Vec<u8>> {
+        self.refuse_stopped(&mut self.begin(fair, key, client, fair.node.clock.now()), resp)
+    }
+
+    fn refuse_stopped(&self, attempt: &mut Attempt<'_>, resp: Resp) -> Option<Vec<u8>> {
+        let reply = self.refusal_reply(attempt)?;
+        refuse(attempt, Outcome::NotItsTurn, Some(reply));
+        let is_watched = attempt.read(Contention::is_woken) == Some(true);
+        Some(reply.encode(resp, if is_watched { self.lease_ms() } else { STOPPED_LEASE_MS }))
+    }
+
+    fn lease_ms(&self) -> u64 {
+        self.lease_ms.unwrap_or(DEFAULT_LEASE_MS)
     }
 
     fn refusal_reply(&self, attempt: &Attempt<'_>) -> Option<RefusalReply> {
@@ -134,7 +146,6 @@ pub struct LockScriptCall {
     /// The other keys that the script may take with the same token.
     pub(crate) further_keys: Vec<LockKey>,
     pub(crate) attempt: ScriptAttempt,
-    pub(crate) lease_ms: Option<u64>,
     /// The limit from `fair_hold`.
     pub(crate) delay_ms: u64,
     /// The rule's `wait`.
@@ -148,7 +159,7 @@ impl LockScriptCall {
     }
 
     fn lease_ms(&self) -> u64 {
-        self.lease_ms.unwrap_or(DEFAULT_LEASE_MS)
+        self.attempt.lease_ms()
     }
 
     /// Refuses the retry of a poller that is not next, without a read. The reply is the same whether the lock is held or kept for another,
@@ -323,14 +334,14 @@ impl LockScriptCall {
         for key in &keys {
             let form = AttemptForm::Script(slice::from_ref(&self.attempt.token));
             let admission = LibraryAttempt { store: &self.fair.node.store, key, stops: Stops::All };
-            match (admission.admit(form, self.attempt.is_waiting(), service).await, self.refusal_reply(attempt)) {
-                (Verdict::Run, _) => {}
-                (Verdict::RunAsHolder, _) => is_grant = false,
-                (Verdict::RefuseAsHeld(_), Some(reply)) => {
-                    refuse(attempt, Outcome::NotItsTurn, Some(reply));
-                    return Ok(reply.encode(resp, STOPPED_LEASE_MS));
+            let to_error = |stop: LockError| format!("-{stop}\r\n").into_bytes();
+            match admission.admit(form, self.attempt.is_waiting(), service).await {
+                Verdict::Run => {}
+                Verdict::RunAsHolder => is_grant = false,
+                Verdict::RefuseAsHeld(stop) => {
+                    return Ok(self.attempt.refuse_stopped(attempt, resp).unwrap_or_else(|| to_error(stop)));
                 }
-                (Verdict::RefuseAsHeld(stop) | Verdict::Fail(stop), _) => return Ok(format!("-{stop}\r\n").into()),
+                Verdict::Fail(stop) => return Ok(to_error(stop)),
             }
         }
         let sent_at = self.fair.node.clock.now();

@@ -15,12 +15,15 @@ use tokio::sync::Notify;
 
 use super::key_state::{Contention, KeyEvent, Watch};
 use super::keys::FairKeys;
+use crate::admission::{LibraryAttempt, Stops};
 use crate::logic::fair::wake_channel::{MessageLibrary, WakeChannel, fair_lock_channel};
 use crate::logic::fair::{WaitStyle, WakeStep};
 
 /// The key and its subscribers are read this often. Until somebody has subscribed, the interval grows from the first to the second.
 const FIRST_CHECK_INTERVAL_MS: u64 = 2;
 const CHECK_INTERVAL_MS: u64 = 1000;
+/// How often the watcher looks whether a freeze or a restart guard has ended.
+const STOP_CHECK_INTERVAL_MS: u64 = 100;
 /// A waiter has subscribed within this time of its attempt.
 const SUBSCRIBE_MS: u64 = 200;
 /// How many waiters of Redisson's fair lock are looked for on their own channels.
@@ -132,6 +135,11 @@ impl Watcher {
         let mut check_at = self.fair.node.clock.now();
         let mut interval_ms = FIRST_CHECK_INTERVAL_MS;
         loop {
+            // A woken waiter would only be refused again, and could look as if it had left.
+            while (LibraryAttempt { store: &self.fair.node.store, key: &self.key, stops: Stops::All }).may_be_stopped() {
+                self.fair.node.clock.sleep_ms(STOP_CHECK_INTERVAL_MS, None).await;
+                let Some(()) = self.update(|_| ()) else { return };
+            }
             let step = |contention: &mut Contention| {
                 self.correct_style(contention);
                 let is_unconfirmed = !contention.queue.style().is_woken();

@@ -2,6 +2,7 @@
 
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::LockKey;
+use lockgate_core::fair::is_token;
 use lockgate_node::settings::RuleEffect;
 use lockgate_store::forwarded::{HoldEvidence, KeyRead, ObservedKey};
 use lockgate_store::recovery::ReadForm;
@@ -121,14 +122,22 @@ impl ReadPlanner<'_, '_> {
 
     #[inline]
     fn attempt(&self, name: &[u8], hold_evidence: Option<HoldEvidence>, key_use: &KeyUse) -> Option<KeyAttempt> {
+        let command = self.context.command;
+        let is_set = || matches!(command.name(), b"set" | b"setnx");
         let creates_lock = || {
-            hold_evidence == Some(HoldEvidence::Exists)
-                && self.context.command.taking_of(name) == Some(Taking::IfAbsent)
+            let is_lock = match hold_evidence {
+                Some(HoldEvidence::Exists) => true,
+                Some(HoldEvidence::AnyToken(form)) => {
+                    is_set() && command.parameters().nth(1).is_some_and(|value| is_token(value) && form.fits(value))
+                }
+                _ => false,
+            };
+            is_lock && command.taking_of(name) == Some(Taking::IfAbsent)
         };
         match *key_use {
             KeyUse::FrozenAttempt { is_set_nx } => Some(KeyAttempt { stops: Stops::NamedFreeze, is_set_nx }),
             _ if key_use.takes_key() => Some(KeyAttempt { stops: Stops::All, is_set_nx: false }),
-            _ => creates_lock().then_some(KeyAttempt { stops: Stops::Guard, is_set_nx: true }),
+            _ => creates_lock().then(|| KeyAttempt { stops: if is_set() { Stops::All } else { Stops::Guard }, is_set_nx: true }),
         }
     }
 

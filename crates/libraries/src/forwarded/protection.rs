@@ -7,7 +7,7 @@ use lockgate_store::forwarded::{ObservedWrite, WriteEffect};
 use lockgate_upstream::call::caller::LinkCaller;
 
 use super::observation::{Interests, Observation};
-use crate::admission::{AttemptForm, LibraryAttempt, STOPPED_LEASE_MS, Stops, Verdict};
+use crate::admission::{AttemptForm, LibraryAttempt, Stops, Verdict};
 use crate::logic::fair::RefusalReply;
 
 /// The command tries to take one of its keys.
@@ -61,19 +61,18 @@ impl Observation {
             let stop = match attempt.admit(form, is_waiting, caller).await {
                 Verdict::Run => continue,
                 Verdict::RefuseAsHeld(stop) if stops == Stops::NamedFreeze || !is_set_nx => stop,
-                // The command refuses by itself, in whichever form it has.
-                Verdict::RefuseAsHeld(_) => continue,
-                Verdict::RunAsHolder => {
+                // A `SET NX` refuses by itself, in whichever form it has.
+                Verdict::RefuseAsHeld(_) | Verdict::RunAsHolder => {
                     interest.taking = None;
                     continue;
                 }
                 Verdict::Fail(stop) => return Err(stop),
             };
-            let refusal = match &script {
-                Some((script, first)) => script.refuse_while_stopped(&targets.fair, &first.key, client),
-                None => is_set_nx.then_some(RefusalReply::Nil),
-            };
-            return refusal.zip(resp).map(|(reply, resp)| Some(reply.encode(resp, STOPPED_LEASE_MS))).ok_or(stop);
+            let refusal = resp.and_then(|resp| match &script {
+                Some((script, first)) => script.refuse_while_stopped(&targets.fair, (&first.key, client), resp),
+                None => is_set_nx.then(|| RefusalReply::Nil.encode(resp, 0)),
+            });
+            return refusal.map(Some).ok_or(stop);
         }
         Ok(None)
     }
@@ -91,7 +90,7 @@ impl Interests {
         let leases = write.keys.iter().zip(&self.keys).zip(effects).filter_map(|((key, interest), effect)| {
             let lease_ms = effect.set_lease_ms.filter(|ms| confirmation.is_needed_for_forwarded(&key.key, *ms))?;
             let is_grant =
-                interest.taking.is_some_and(|taking| taking.stops != Stops::NamedFreeze && !taking.is_set_nx);
+                interest.taking.is_some_and(|taking| taking.stops != Stops::NamedFreeze);
             Some((key.key.clone(), lease_ms, is_grant))
         });
         let leases: Vec<_> = leases.collect();

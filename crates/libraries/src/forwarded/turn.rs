@@ -45,6 +45,7 @@ pub(super) fn decide_turn(
         script: *script,
         untested_key_count,
         has_further_keys: key_count > 1,
+        lease_ms,
     };
     let is_retry = contender.first_attempt.is_some();
     let delay_ms = if is_retry { delay_limit_ms(rule.fair_hold_ms.unwrap_or(0), lease_ms) } else { 0 };
@@ -85,7 +86,6 @@ pub(super) fn decide_turn(
         key,
         further_keys,
         attempt,
-        lease_ms,
         delay_ms,
         wait_ms: context.targets.node.settings.cap_wait_ms(rule.set_nx_wait_ms),
         follows_blocking_command,

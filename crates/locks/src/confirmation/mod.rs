@@ -118,7 +118,7 @@ impl LeaseConfirmation {
 
     /// Like [`Self::confirm`], for a lease that a client's own command has set. `wait_replicas` does not apply to such commands.
     pub async fn confirm_forwarded(&self, key: &LockKey, lease_ms: u64, is_grant: bool) -> Result<(), Unconfirmed> {
-        self.confirm_with(key, self.library_request(key, lease_ms), is_grant).await
+        self.within_lease(lease_ms, self.confirm_with(key, self.library_request(key, lease_ms), is_grant)).await
     }
 
     async fn confirm_with(
@@ -130,11 +130,12 @@ impl LeaseConfirmation {
         if !self.master_confirmation.are_all_confirmed() {
             Box::pin(self.master_confirmation.confirm(key.lock_name())).await?;
         }
-        // In this order, because asking raises the bound.
-        match request.filter(|request| !request.is_granted() && (is_grant || !self.extends_unregistered())) {
-            Some(request) => Box::pin(self.wait_for_permit(request, is_grant)).await,
-            None => Ok(()),
+        match request.filter(|request| !request.is_granted()) {
+            Some(request) if !is_grant && self.extends_unregistered() => request.waive(),
+            Some(request) => Box::pin(self.wait_for_permit(request, is_grant)).await?,
+            None => {}
         }
+        Ok(())
     }
 
     /// During the cold start of a node without peers, extensions go on before it can register.
@@ -151,8 +152,16 @@ impl LeaseConfirmation {
         lease: WrittenLease<'_>,
     ) -> Result<(), Unconfirmed> {
         let (WrittenLease::Granted { lease_ms, .. } | WrittenLease::Extended { lease_ms, .. }) = lease;
+        self.within_lease(lease_ms, self.confirm(service, key, lease)).await
+    }
+
+    async fn within_lease(
+        &self,
+        lease_ms: u64,
+        confirmation: impl Future<Output = Result<(), Unconfirmed>>,
+    ) -> Result<(), Unconfirmed> {
         let ends_at = self.node.clock.now().plus_ms(lease_ms.max(PROMPT_CONFIRMATION_MS));
-        self.confirm(service, key, lease).await?;
+        confirmation.await?;
         if self.node.clock.now() < ends_at { Ok(()) } else { Err(Unconfirmed::LeaseEnded) }
     }
 

@@ -127,8 +127,10 @@ async fn run_worker(
         spawn_directory_follower(worker.shared.clone());
         spawn_upstream_monitors(&worker.shared, &worker.router);
     }
-    // A lock call fails while no master is known. Early clients wait in the listen queue, or go to the process that this one replaces.
-    let _ = tokio::time::timeout(MASTER_DISCOVERY_TIMEOUT, worker.router.wait_for_master()).await;
+    // A lock call fails while no master is known, and a detected lock passes a guard while its family is not. Early clients wait in the
+    // listen queue, or go to the process that this one replaces.
+    let discovery = async { tokio::join!(worker.router.wait_for_master(), worker.lock_service().wait_for_families()) };
+    let _ = tokio::time::timeout(MASTER_DISCOVERY_TIMEOUT, discovery).await;
     for (socket, is_tls) in sockets {
         let listener = Listener::from_bound_socket(socket)
             .inspect_err(|error| tracing::error!(%error, "a worker cannot listen"))?;

@@ -210,11 +210,8 @@ impl Registrar<'_> {
         let failing_ms = now.micros_since(*self.failing_since.get_or_insert(now)) / 1000;
         if (!error.is_permanent_refusal() || error.is_caused_by_move()) && !error.is_max_clients() {
             self.connection = None;
-            // An outage of the master has a reason of its own.
-            if !master.links.is_available() {
-                self.failing_since = None;
-            } else if failing_ms > UNREACHABLE_AFTER_MS {
-                self.do_without(master, Some(RegistrationError::Unreachable(error.to_string())), false);
+            if failing_ms > UNREACHABLE_AFTER_MS {
+                self.do_without(master, Some(RegistrationError::Unreachable), false);
             }
             return NextUpdate::Soon;
         }

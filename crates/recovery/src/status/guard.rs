@@ -21,8 +21,8 @@ pub enum RegistrationError {
     HiddenFailovers,
     #[error("refuses to list this node ({0})")]
     Refusal(String),
-    #[error("cannot be reached on the connection for its list of nodes ({0})")]
-    Unreachable(String),
+    #[error("cannot be reached on the connection for its list of nodes")]
+    Unreachable,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,8 +60,8 @@ impl GuardReport {
         let mut obstacles = self.obstacles.lock();
         match obstacle {
             Some(obstacle) if obstacles.get(&address) != Some(&obstacle) => {
-                // The cause of an exemption has a warning of its own.
-                if !obstacle.is_exempt {
+                // The cause of an exemption has a warning of its own, and so has an outage.
+                if !obstacle.is_exempt && obstacle.error != RegistrationError::Unreachable {
                     tracing::error!("{}", obstacle.describe(&address));
                 }
                 obstacles.insert(address, obstacle);

@@ -31,6 +31,8 @@ pub struct GrantGate<S: ?Sized = dyn PermitSource> {
     bound_ms: AtomicU64,
     /// `u64::MAX` without `failover.strict`.
     strict_limit_ms: AtomicU64,
+    /// Until then, a lease that no ledger has may be held.
+    pub(super) unrecorded_until: AtomicU64,
     /// For the simulations that check what a recovery does when an operator has ended the guard.
     #[cfg(feature = "testing")]
     pub(crate) ends_guards_at_once: AtomicBool,
@@ -51,6 +53,7 @@ impl<S> GrantGate<S> {
             open_steps,
             may_have_stop,
             bound_ms: AtomicU64::new(0),
+            unrecorded_until: AtomicU64::new(0),
             strict_limit_ms: AtomicU64::new(u64::MAX),
             #[cfg(feature = "testing")]
             ends_guards_at_once: AtomicBool::new(false),
@@ -66,6 +69,10 @@ impl<S: PermitSource + ?Sized> GrantGate<S> {
     #[inline]
     pub fn now(&self) -> MonotonicTime {
         ledger_time(self.origin)
+    }
+
+    pub fn has_unrecorded_lease(&self) -> bool {
+        self.now().0 < self.unrecorded_until.load(Ordering::Relaxed)
     }
 
     pub fn is_cluster(&self) -> bool {

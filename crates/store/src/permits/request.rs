@@ -1,6 +1,8 @@
 //! A lease is acknowledged only when the other nodes would miss it in a recovery: they have a copy of it, or know a bound that
 //! covers it. A new hold is acknowledged only where grants are not stopped.
 
+use std::sync::atomic::Ordering;
+
 use lockgate_core::domain::LockKey;
 use lockgate_core::recovery::{EVICTION_ADVICE, GrantStop, Permit, SHORT_LEASE_MAX_MS};
 
@@ -81,6 +83,12 @@ impl<'a> PermitRequest<'a> {
     #[inline]
     fn strict_limit_ms(&self) -> Option<u64> {
         self.gate.strict_limit_ms().filter(|_| self.is_library)
+    }
+
+    /// Records that the lease is acknowledged without a permit, and is in no ledger. The bound covers it from the first registration on.
+    pub fn waive(&self) {
+        let until = self.gate.now().plus_ms(self.lease_ms.min(SHORT_LEASE_MAX_MS));
+        self.gate.unrecorded_until.fetch_max(until.0, Ordering::Relaxed);
     }
 
     /// Waits up to [`PERMIT_TIMEOUT`] until the lease may be acknowledged.

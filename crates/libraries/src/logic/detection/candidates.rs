@@ -26,6 +26,7 @@ const WAITER_WAIT_MIN_MS: u64 = 2000;
 /// A release may come this many leases after the end of its own, and at most that late.
 const LATE_LEASES: u64 = 3;
 const LATE_MAX_MS: u64 = 3_600_000;
+const RUN_OUT_MARGIN_MS: u64 = 500;
 
 /// The calls that have tried to store one token in a key. `C` is what the caller keeps about their client.
 #[derive(Debug, Clone)]
@@ -55,6 +56,12 @@ impl<C> Attempt<C> {
     /// Whether its client may still be waiting, if it was refused.
     pub fn is_recent(&self, now: MonotonicTime) -> bool {
         now < self.last_at.plus_ms(RETRY_WINDOW_MS)
+    }
+
+    /// Whether its client has stopped retrying, and the lease of its last call is over, or is about to be.
+    pub fn may_have_run_out(&self, now: MonotonicTime) -> bool {
+        let sleep_ms = self.last_at.micros_since(self.previous_at) / 1000;
+        self.last_at.plus_ms(2 * sleep_ms + RUN_OUT_MARGIN_MS) < now && self.until < now.plus_ms(RUN_OUT_MARGIN_MS)
     }
 
     fn late_until(&self) -> MonotonicTime {
