@@ -48,7 +48,8 @@ impl HealthReport {
         let code = if is_strict { "strict_refused" } else { "register_refused" };
         // An outage explains it better.
         let is_away = self.of_masters().flat_map(|master| &master.reasons).any(|reason| reason.code == "away");
-        let obstacle = obstacle.filter(|_| !is_away).map(|message| HealthReason { code, penalty: NO_GRANTS_PENALTY, message });
+        let obstacle =
+            obstacle.filter(|_| !is_away).map(|message| HealthReason { code, penalty: NO_GRANTS_PENALTY, message });
         // Its cause has a reason of its own, which lowers the score.
         let exemption = exemption.map(|message| HealthReason { code: "no_register", penalty: 0, message });
         let guard = guard.map(|RestartGuard { left_ms, slot_count, until }| {

@@ -1,8 +1,9 @@
 //! The copies of long leases, and what the restart or pause of one node means for the holders of another.
 
 use super::guards::{GRACE, acquire_for, ask_until_decided, start, try_import};
+use super::takeover::await_names;
 use lockgate_testkit::client::key;
-use lockgate_testkit::deployment::Deployment;
+use lockgate_testkit::deployment::{Deployment, NodeSettings};
 use lockgate_testkit::upstream::{Failure, Upstream, UpstreamKind};
 use lockgate_testkit::{Admin, Reply, Wire, eventually};
 use std::time::{Duration, Instant};
@@ -29,6 +30,8 @@ fn a_node_that_is_restarted_at_once_gets_its_long_leases_back() {
     // It shows when the restarted node has all copies, because they are sent together.
     acquire_for(&deployment, 1, "other", HOUR_MS);
     acquire_for(&deployment, 0, "held", HOUR_MS);
+    // Health would count a lock without a stored name as unprotected.
+    await_names(&deployment, 0, 1);
     deployment.restart_node(0);
     deployment.await_discovery();
     acquire_for(&deployment, 1, "later", HOUR_MS);
@@ -178,7 +181,7 @@ fn imported_locks_survive_a_cluster_failover() {
 fn the_first_node_protects_what_was_imported_before_it() {
     let upstream = Upstream::for_failovers(UpstreamKind::OneServer);
     assert!(try_import(&key("held"), &["--upstream", &upstream.url()]));
-    let mut deployment = Deployment::start(upstream, 1, GRACE);
+    let mut deployment = Deployment::with_settings(upstream, 1, NodeSettings::new(&["--admin", "127.0.0.1:0"], GRACE));
     let metrics = || Admin::of(&deployment.nodes[0]).ask("GET", "/metrics").body;
     eventually("it has taken the lock over", || metrics().contains("\nlockgate_reclaim_leases 1\n").then_some(()));
     deployment.upstream.fail(Failure::EmptyRestart);

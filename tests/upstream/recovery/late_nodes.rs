@@ -13,7 +13,7 @@ fn a_late_recovery_displaces_nobody_and_its_holder_is_told() {
     a.assert_free("first");
     let mut bound = deployment.nodes[1].wire3();
     let old_fence = bound.run(&format!("LOCK.ACQUIRE {} bob TTL {MINUTE_MS} KEEPALIVE", key("taken"))).int();
-    b.set_nx("library-taken", "first", LONG_MS);
+    b.set_nx("library-taken", "first", MINUTE_MS);
     b.acquire_for_a_minute("untouched", "bob");
     b.acquire_for_a_minute("taken-and-released", "bob");
     deployment.upstream.route(1).cut();

@@ -1,9 +1,8 @@
 //! A library's lock has no second holder although its node and the master fail together.
 
 use super::guards::{GRACE, acquire_for, ask_until_decided, start};
-use lockgate_testkit::client::key;
-use lockgate_testkit::deployment::Deployment;
-use lockgate_testkit::upstream::{Failure, UpstreamKind};
+use lockgate_testkit::deployment::{Deployment, NodeSettings};
+use lockgate_testkit::upstream::{Failure, Upstream, UpstreamKind};
 use lockgate_testkit::{Admin, Reply, Wire, eventually};
 
 const RULES: &str =
@@ -15,6 +14,11 @@ const EXTEND: &str =
 const HASH_ACQUIRE: &str = "if redis.call('exists', KEYS[1]) == 1 and redis.call('hexists', KEYS[1], ARGV[2]) == 0 then \
     return redis.call('pttl', KEYS[1]) end redis.call('hincrby', KEYS[1], ARGV[2], 1) redis.call('pexpire', KEYS[1], ARGV[1])";
 const HOUR_MS: u64 = 3_600_000;
+
+/// No default rule declares it. All such keys are in one slot, of a cluster's first shard.
+fn key(name: &str) -> String {
+    format!("{{b}}:{name}")
+}
 
 fn token(number: u8) -> String {
     format!("3f2b8c1e-5d4a-4b6f-9c7e-0a1b2c3d4e5f:{number}")
@@ -85,7 +89,10 @@ fn assert_no_second_holder(topology: UpstreamKind, failure: Failure) {
         let replies = [set_nx(&mut rival, "order:1", 2, 1000), take_hash(&mut rival, "hash:1", 2, 1000)];
         assert!(replies.iter().all(is_guarded), "{replies:?}");
     }
-    for form in [format!("SETNX {} {}", key("order:1"), token(2)), format!("SET {} {} NX GET PX 1000", key("order:1"), token(2))] {
+    for form in [
+        format!("SETNX {} {}", key("order:1"), token(2)),
+        format!("SET {} {} NX GET PX 1000", key("order:1"), token(2)),
+    ] {
         assert!(is_guarded(&rival.run(&form)), "{form}");
     }
     assert_eq!(set_nx(&mut rival, "order:5", 2, 60_000), Reply::Nil, "a waiter goes on waiting");
@@ -145,10 +152,13 @@ fn attempts_that_have_waited_for_the_recovery_meet_the_guard() {
 
 #[test]
 fn a_lock_that_was_taken_before_its_detection_is_copied_and_a_restarted_node_knows_its_family() {
-    let mut deployment = start(UpstreamKind::OneServer, &format!("{GRACE}{RULES}"));
+    let settings = NodeSettings::new(&["--admin", "127.0.0.1:0"], &format!("{GRACE}{RULES}"));
+    let mut deployment = Deployment::with_settings(Upstream::for_failovers(UpstreamKind::OneServer), 2, settings);
     deployment.await_first_grants();
     let mut holder = deployment.nodes[0].wire();
-    (0..3).zip([1000, HOUR_MS, 60_000]).for_each(|(number, ms)| _ = set_nx(&mut holder, &format!("order:{number}"), 1, ms).text());
+    (0..3)
+        .zip([1000, HOUR_MS, 60_000])
+        .for_each(|(number, ms)| _ = set_nx(&mut holder, &format!("order:{number}"), 1, ms).text());
     eval(&mut holder, RELEASE, "order:0", &[&token(1)]);
     let metrics = |node: usize| Admin::of(&deployment.nodes[node]).ask("GET", "/metrics").body;
     eventually("the locks are adopted", || metrics(0).contains("\nlockgate_reclaim_leases 2\n").then_some(()));
@@ -156,9 +166,11 @@ fn a_lock_that_was_taken_before_its_detection_is_copied_and_a_restarted_node_kno
     acquire_for(&deployment, 0, "later", HOUR_MS);
     fail_together(&mut deployment, Failure::EmptyRestart);
     ask_until_decided(&mut deployment.client(1), &key("free")).unwrap_err();
-    assert_eq!(deployment.client(1).get("order:1").text(), token(1));
+    assert_eq!(deployment.client(1).run(&format!("GET {}", key("order:1"))).text(), token(1));
     let mut master = deployment.upstream.master().side_wire();
-    eventually("the family is stored again", || (master.run("EXISTS lockgate:detected") == Reply::Int(1)).then_some(()));
+    eventually("the family is stored again", || {
+        (master.run("EXISTS lockgate:detected") == Reply::Int(1)).then_some(())
+    });
     deployment.restart_node(0);
     let reply = set_nx(&mut deployment.nodes[0].wire(), "order:2", 2, 1000);
     assert!(reply.is_error("UNAVAILABLE"), "{reply:?}");
@@ -167,7 +179,7 @@ fn a_lock_that_was_taken_before_its_detection_is_copied_and_a_restarted_node_kno
 #[test]
 fn the_longer_waits_of_strict_failover_stop_no_library() {
     let config = format!("failover.strict = true\nmax_ttl = '10m'\n{GRACE}");
-    let upstream = lockgate_testkit::upstream::Upstream::for_failovers(UpstreamKind::OneServer);
+    let upstream = Upstream::for_failovers(UpstreamKind::OneServer);
     let deployment = Deployment::start(upstream, 2, &config);
     ask_until_decided(&mut deployment.client(0), &key("native")).unwrap_err();
     let mut wire = deployment.nodes[0].wire();

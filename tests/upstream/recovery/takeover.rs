@@ -163,7 +163,8 @@ fn a_name_outlasts_an_extension_and_is_deleted_after_the_release() {
 #[test]
 fn names_are_stored_again_after_a_recovery_and_after_a_pause_that_was_taken_for_a_crash() {
     let mut deployment = start(UpstreamKind::OneServer, 2);
-    deployment.client(0).set_nx("held", TOKEN, LONG_MS);
+    // A longer lease would come back to the paused node as a copy, whose name it does not store.
+    deployment.client(0).set_nx("held", TOKEN, 60_000);
     await_names(&deployment, 0, 1);
     deployment.upstream.fail(Failure::EmptyRestart);
     await_names(&deployment, 0, 1);

@@ -114,10 +114,9 @@ fn assert_locks_survive(upstream: Upstream, failure: Failure) {
     a.assert_held("new-1", "bob");
     a.release("new-1", "bob");
     b.release_by_script("library-new", "second");
-    for client in [a, b] {
-        eventually("the node counts its restored locks", || (client.stat("reclaimed") > 0).then_some(()));
-        assert_eq!(client.stat("reclaim_conflicts"), 0);
-    }
+    // Either node can restore a lease that was copied.
+    eventually("the restored locks are counted", || (a.stat("reclaimed") + b.stat("reclaimed") > 0).then_some(()));
+    assert_eq!([a, b].map(|client| client.stat("reclaim_conflicts")), [0, 0]);
 }
 
 #[test]

@@ -110,7 +110,7 @@ impl LockService {
                     .await
                 }
                 Task::LeaseCounts => lockgate_recovery::write_lease_counts(&self.recovery, router).await,
-                Task::Copies => lockgate_recovery::copy_long_leases(&self.recovery).await,
+                Task::Copies => lockgate_recovery::copy_long_leases(&self.recovery, router).await,
                 Task::FormerRosters => lockgate_recovery::delete_former_rosters(&self.recovery, router).await,
                 Task::LeaseIndex => lockgate_recovery::IndexWriter::new(&self.recovery, router).run().await,
                 Task::Takeover => lockgate_recovery::take_over_leases(&self.recovery, router).await,

@@ -160,7 +160,12 @@ impl Adoption {
         Ok(holders)
     }
 
-    async fn adopt(&self, service: &LinkCaller, key: &LockKey, tokens: &[&[u8]]) -> Result<Option<(usize, u64)>, StoreError> {
+    async fn adopt(
+        &self,
+        service: &LinkCaller,
+        key: &LockKey,
+        tokens: &[&[u8]],
+    ) -> Result<Option<(usize, u64)>, StoreError> {
         let holder = self.node.store.recovery_store().adopt(service, key, tokens).await?;
         holder.inspect(|(_, left_ms)| self.fair.protect_adopted(key, *left_ms));
         Ok(holder)

@@ -50,7 +50,9 @@ impl FairKeys {
         if self.confirmation.is_needed_for_forwarded(key, left_ms) {
             let confirmation = self.confirmation.clone();
             let key = key.clone();
-            self.node.tasks.spawn(Box::pin(async move { _ = confirmation.confirm_forwarded(&key, left_ms, false).await }));
+            self.node
+                .tasks
+                .spawn(Box::pin(async move { _ = confirmation.confirm_forwarded(&key, left_ms, false).await }));
         }
     }
 

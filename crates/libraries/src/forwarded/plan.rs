@@ -137,7 +137,8 @@ impl ReadPlanner<'_, '_> {
         match *key_use {
             KeyUse::FrozenAttempt { is_set_nx } => Some(KeyAttempt { stops: Stops::NamedFreeze, is_set_nx }),
             _ if key_use.takes_key() => Some(KeyAttempt { stops: Stops::All, is_set_nx: false }),
-            _ => creates_lock().then(|| KeyAttempt { stops: if is_set() { Stops::All } else { Stops::Guard }, is_set_nx: true }),
+            _ => creates_lock()
+                .then(|| KeyAttempt { stops: if is_set() { Stops::All } else { Stops::Guard }, is_set_nx: true }),
         }
     }
 

@@ -89,8 +89,7 @@ impl Interests {
         let confirmation = &self.targets.fair.confirmation;
         let leases = write.keys.iter().zip(&self.keys).zip(effects).filter_map(|((key, interest), effect)| {
             let lease_ms = effect.set_lease_ms.filter(|ms| confirmation.is_needed_for_forwarded(&key.key, *ms))?;
-            let is_grant =
-                interest.taking.is_some_and(|taking| taking.stops != Stops::NamedFreeze);
+            let is_grant = interest.taking.is_some_and(|taking| taking.stops != Stops::NamedFreeze);
             Some((key.key.clone(), lease_ms, is_grant))
         });
         let leases: Vec<_> = leases.collect();

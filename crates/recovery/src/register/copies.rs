@@ -30,6 +30,7 @@ const UNANSWERED_ENDS_MAX: usize = 64;
 
 struct Copier<'a> {
     recovery: &'a RecoveryContext,
+    router: &'a Rc<Router>,
     gate: &'a RegisterGate,
     recipients: RefCell<Recipients>,
     /// Notified when a peer has fallen behind, or has gone.
@@ -37,9 +38,9 @@ struct Copier<'a> {
 }
 
 /// Runs until dropped.
-pub async fn copy_long_leases(recovery: &RecoveryContext) {
+pub async fn copy_long_leases(recovery: &RecoveryContext, router: &Rc<Router>) {
     let Some(gate) = recovery.grant_gate.as_deref() else { return std::future::pending().await };
-    let copier = Copier { recovery, gate, recipients: RefCell::default(), changed: Notify::new() };
+    let copier = Copier { recovery, router, gate, recipients: RefCell::default(), changed: Notify::new() };
     let (ends, mut queued_ends) = mpsc::channel(1);
     let send_ends = futures_util::stream::poll_fn(|context| queued_ends.poll_recv(context))
         .for_each_concurrent(UNANSWERED_ENDS_MAX, async |copies| _ = copier.send(copies).await);
@@ -110,9 +111,18 @@ impl Copier<'_> {
         let Some(missed_count) = self.change(|recipients| recipients.begin_catch_up(stay)) else { return false };
         let leases = &self.recovery.leases;
         let bytes_max = MESSAGE_BYTES_MAX.min(CATCH_UP_BYTES_MAX / self.recipients.borrow().count());
-        let mut copies = Vec::new();
-        leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_copies(leases.now(), &mut copies));
-        for copies in into_messages(copies, bytes_max) {
+        let collect = || {
+            let mut copies = Vec::new();
+            leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_copies(leases.now(), &mut copies));
+            copies
+        };
+        // Until this node has recovered too, its numbers can be above the later ones of a peer that has never heard of it.
+        let store = self.recovery.node.store.recovery_store();
+        if store.wait_for_masters_of(&collect(), |db| self.router.service_caller(db)).await.is_err() {
+            tokio::time::sleep(INTERVAL).await;
+            return false;
+        }
+        for copies in into_messages(collect(), bytes_max) {
             if !self.is_kept_by(&stay.0, copies).await {
                 return false;
             }

@@ -142,7 +142,9 @@ impl GrantorNode for RecoveryContext {
     }
 
     fn has_leases(&self) -> bool {
-        self.longest_lease_left_ms() > 0 || self.grant_gate.as_ref().is_some_and(|gate| gate.has_unrecorded_lease()) || self.leases.usage().unprotected[Unprotected::Memory] > 0
+        self.longest_lease_left_ms() > 0
+            || self.grant_gate.as_ref().is_some_and(|gate| gate.has_unrecorded_lease())
+            || self.leases.usage().unprotected[Unprotected::Memory] > 0
     }
 
     fn is_peer(&self, node: &str) -> bool {

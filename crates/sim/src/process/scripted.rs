@@ -311,7 +311,10 @@ fn waiters_keep_their_order_when_the_clock_of_the_upstream_is_set_back() {
             assert_eq!(run(&mut holder, "LOCK.RELEASE a w").await, Reply::Integer(1));
             for (number, waiter) in waiters.iter_mut().enumerate() {
                 let reply = waiter.read_reply().await;
-                let lock = match run(&mut holder, "LOCK.HOLDERS a").await { Reply::Array(all) => all.first().map(|one| field(one, "owner").clone()), _ => None };
+                let lock = match run(&mut holder, "LOCK.HOLDERS a").await {
+                    Reply::Array(all) => all.first().map(|one| field(one, "owner").clone()),
+                    _ => None,
+                };
                 assert!(matches!(reply, Some(Reply::Integer(_))), "waiter {number}{mode}: {reply:?}, {lock:?}");
                 assert_eq!(run(waiter, &format!("LOCK.RELEASE a w{number}")).await, Reply::Integer(1));
             }

@@ -45,6 +45,17 @@ impl RecoveryStore<'_> {
         Ok(count)
     }
 
+    /// Waits until this node has recovered the master of each copy.
+    pub async fn wait_for_masters_of(&self, copies: &[LeaseCopy], service_in: impl Fn(Db) -> LinkCaller) -> Result<()> {
+        for copies in copies.chunk_by(|one, next| one.key.db == next.key.db) {
+            let service = service_in(copies[0].key.db);
+            for copy in copies {
+                self.wait_for_recovery(&service, copy.key.lock_name(), Access::Grant).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Waits until the master of each copy has recovered, so that the next recovery includes the copy.
     pub async fn keep_copies(&self, copies: &[LeaseCopy], service_in: impl Fn(Db) -> LinkCaller) -> Result<()> {
         for copies in copies.chunk_by(|one, next| one.key.db == next.key.db) {
@@ -52,7 +63,9 @@ impl RecoveryStore<'_> {
             for copy in copies {
                 let epoch = self.wait_for_recovery(&service, copy.key.lock_name(), Access::Grant).await?;
                 let receipt = Receipt { position: copy.position, ..self.runner.receipt(epoch, &copy.key, copy.number) };
-                let released = (copy.released_fence > 0).then_some((Release::Fenced(Fence(copy.released_fence)), 0));
+                let is_outdated = self.runner.leases.ledger(&copy.key).number_of(&copy.key) > copy.number;
+                let released = (copy.released_fence > 0 && !is_outdated)
+                    .then_some((Release::Fenced(Fence(copy.released_fence)), 0));
                 self.runner.leases.record(&copy.key, (copy.state(), Origin::Copy), released, &receipt)?;
             }
         }
