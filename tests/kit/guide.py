@@ -100,6 +100,7 @@ class Deployment:
         for host, more in zip(NODES, (features, {"LOCKGATE_ADMIN": "off"})):
             self.start(host, "lockgate", "serve", "--config", f"{host}.toml", **self.secrets, **more)
         eventually("two nodes", lambda: all(len(ask(host, 7379, "LOCK.NODES")) == 2 for host in NODES))
+        eventually("the nodes grant", lambda: all("starting" not in str(ask(host, 7379, "LOCK.HEALTH")) for host in NODES))
 
     def start(self, name, *words, **variables):
         with open(self.folder / f"{name}.log", "ab") as log:

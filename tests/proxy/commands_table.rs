@@ -215,8 +215,8 @@ fn lists_and_keys_include_lock_commands(kind: ServerKind) {
         let locks = through_lockgate(wire, "COMMAND LIST FILTERBY ACLCAT lock", resp);
         assert_eq!(
             locks.items().len(),
-            LOCK_COMMANDS.len() - 14,
-            "seven are administrative, and seven report on all clients"
+            LOCK_COMMANDS.len() - 15,
+            "eight are administrative, and seven report on all clients"
         );
         let mixed = through_lockgate(wire, "COMMAND LIST FILTERBY PATTERN l*.?nf*", resp);
         assert_eq!(mixed.items(), [Reply::bulk("lock.info")]);

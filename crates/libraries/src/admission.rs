@@ -11,6 +11,8 @@ use lockgate_store::probe::ProbeRequest;
 use lockgate_store::{NoPermit, Store};
 use lockgate_upstream::call::caller::LinkCaller;
 
+use crate::fair::FairKeys;
+
 /// What can stop an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stops {
@@ -22,18 +24,21 @@ pub enum Stops {
     NamedFreeze,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub enum AttemptForm<'a> {
     SetNx,
-    /// The script renews or re-enters the lock if the key has one of these tokens.
-    Script(&'a [Arc<[u8]>]),
+    /// The script renews or re-enters the lock if the key has one of `tokens`.
+    Script {
+        tokens: &'a [Arc<[u8]>],
+        fair: &'a FairKeys,
+    },
 }
 
 #[derive(Debug)]
 pub enum Verdict {
     Run,
-    /// The caller holds the lock, so its call is no grant.
-    RunAsHolder,
+    /// The caller holds the lock or fills a cache, so its call is not confirmed as a grant.
+    RunExempt,
     /// The client gets its library's usual refusal, or this error if that is not known.
     RefuseAsHeld(LockError),
     Fail(LockError),
@@ -91,10 +96,12 @@ impl LibraryAttempt<'_> {
         caller: &LinkCaller,
     ) -> Verdict {
         let is_held = match form {
-            AttemptForm::Script(tokens) => {
+            AttemptForm::Script { tokens, fair } => {
                 let probe = ProbeRequest::new(&self.key.name, tokens.iter().map(|token| &**token), 0);
-                if probe.run(caller).await.is_ok_and(|key| key.stored_mask != 0) {
-                    return Verdict::RunAsHolder;
+                if probe.run(caller).await.is_ok_and(|key| key.stored_mask != 0)
+                    || fair.detection_table.is_cache(&fair.node, self.key).await
+                {
+                    return Verdict::RunExempt;
                 }
                 is_waiting
             }

@@ -45,13 +45,23 @@ pub(super) fn import_directly(input: Box<dyn Read>, config: &Config, db: Db) -> 
     let imported = running.handle().block_on(async |router| {
         let mut node = OwnNode { proxy, router, db };
         node.meet_peers().await?;
-        import_locks(input, &mut node, &config.limits).await
+        import_locks(input, &mut node, &config.limits).await?;
+        node.ensure_registered()
     });
     running.drain(Duration::ZERO, true);
     imported.map_err(fail)?
 }
 
 impl OwnNode {
+    /// The other nodes find the locks through the roster.
+    fn ensure_registered(&self) -> CliResult {
+        let report = self.proxy.lock_service().upstream_health().health_report();
+        match report.reasons.iter().find(|reason| reason.code == "no_register" && reason.message.contains("NOPERM")) {
+            Some(reason) => Err(fail(format!("the nodes could not be told of these locks: {}", reason.message))),
+            None => Ok(()),
+        }
+    }
+
     /// Fails if the running nodes would not take the locks over.
     async fn meet_peers(&self) -> CliResult {
         let membership = self.proxy.lock_service().membership();

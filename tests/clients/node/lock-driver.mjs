@@ -18,7 +18,7 @@ async function ioredis(port, options = {}) {
 
 async function nodeRedis(module, port) {
     const { createClient } = await import(module);
-    const redis = await createClient({ socket: { host, port } }).connect();
+    const redis = await createClient({ socket: { host, port } }).on("error", () => {}).connect();
     return { redis, close: () => redis.quit() };
 }
 

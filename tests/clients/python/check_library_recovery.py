@@ -80,7 +80,9 @@ async def check_guarded(deployment, lost):
         for holder in holders:
             trial.forget(holder)
         async with explain_timeout(trial):
-            expect(await trial.wait(rival), f"{trial.key} is not granted after the guard")
+            # An exception ends a PHP request, and the next one is a new process.
+            contender = await trial.open(trial.ports[1], GUARDED_LEASE_MS) if trial.library.driver == "php" else rival
+            expect(await trial.wait(contender), f"{trial.key} is not granted after the guard")
 
 
 async def check_restored(trial, holders, tokens):

@@ -123,6 +123,7 @@ impl LockService {
             R::FindHolders { locks } => {
                 origin.respond::<query::FindHolders>(inspection.holders.holders_for_peer(locks))
             }
+            R::IsCache { key } => origin.respond::<query::IsCache>(self.libraries.detection_table.has_seen_cache(&key)),
             R::ClientsGone { addresses } => {
                 origin.respond::<query::ClientsGone>(inspection.holders.gone_clients_for_peer(&addresses))
             }

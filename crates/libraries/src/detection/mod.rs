@@ -3,6 +3,7 @@
 //! `unknown_holders` protects the locks that show only by their waiters.
 
 mod adoption;
+mod caches;
 mod forget;
 mod learn;
 mod sync;
@@ -11,6 +12,7 @@ mod unknown_holders;
 mod waiters;
 
 pub use adoption::Adoption;
+pub use caches::has_filled;
 pub use forget::ForgetCommand;
 pub use learn::{Learner, LearningCall};
 pub use sync::DetectionSync;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use lockgate_core::detect::{Family, KeyScope, StoredFamily, TokenForm};
-use lockgate_core::domain::{Db, LockKey, MonotonicTime};
+use lockgate_core::domain::{Db, FastSet, LockKey, MonotonicTime};
 use lockgate_core::hash::stable_key_hash;
 use lockgate_health::DetectionProblems;
 use lockgate_node::settings::{LockKeyRules, LockSettings};
@@ -33,6 +33,8 @@ struct Problems {
 
 pub struct DetectionTable {
     pub(super) families: RwLock<Families>,
+    /// The families in which this node has seen a token replaced with data.
+    pub(super) caches: Mutex<FastSet<Family>>,
     /// Lets a command skip the search for its family.
     has_families: AtomicBool,
     candidates: [Mutex<Candidates<Arc<EventClient>>>; SHARDS],
@@ -61,6 +63,7 @@ impl DetectionTable {
         let bytes_max = usize::try_from(settings.fair_bytes_max).unwrap_or(usize::MAX);
         DetectionTable {
             families: RwLock::new(Families::new(bytes_max / FAMILY_MEMORY_DIVISOR)),
+            caches: Mutex::default(),
             has_families: AtomicBool::new(false),
             candidates: std::array::from_fn(|_| {
                 Mutex::new(Candidates::new(bytes_max / CANDIDATE_MEMORY_DIVISOR / SHARDS))

@@ -332,12 +332,12 @@ impl LockScriptCall {
         let keys: Vec<&LockKey> = std::iter::once(&self.key).chain(&self.further_keys).collect();
         let mut is_grant = true;
         for key in &keys {
-            let form = AttemptForm::Script(slice::from_ref(&self.attempt.token));
+            let form = AttemptForm::Script { tokens: slice::from_ref(&self.attempt.token), fair: &self.fair };
             let admission = LibraryAttempt { store: &self.fair.node.store, key, stops: Stops::All };
             let to_error = |stop: LockError| format!("-{stop}\r\n").into_bytes();
             match admission.admit(form, self.attempt.is_waiting(), service).await {
                 Verdict::Run => {}
-                Verdict::RunAsHolder => is_grant = false,
+                Verdict::RunExempt => is_grant = false,
                 Verdict::RefuseAsHeld(stop) => {
                     return Ok(self.attempt.refuse_stopped(attempt, resp).unwrap_or_else(|| to_error(stop)));
                 }

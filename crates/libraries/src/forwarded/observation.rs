@@ -31,7 +31,7 @@ use lockgate_upstream::router::Router;
 use super::command::WriteKind;
 use super::protection::KeyAttempt;
 use super::writing_scripts::WritingScripts;
-use crate::detection::{DetectionTable, Learner, LearningCall};
+use crate::detection::{DetectionTable, Learner, LearningCall, has_filled};
 use crate::fair::{FairKeys, ScriptAttempt, apply_write, record_script_holder};
 
 const RECOVERY_RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -392,7 +392,7 @@ impl Interests {
     fn apply(&self, write: &ObservedWrite, effects: &[WriteEffect], reply: Option<&[u8]>, sent_at: MonotonicTime) {
         let Interests { targets, client, .. } = self;
         self.learn_from_attempt(effects);
-        for ((ObservedKey { key, hold_evidence, .. }, interest), effect) in
+        for ((ObservedKey { key, hold_evidence, leased_tokens, .. }, interest), effect) in
             write.keys.iter().zip(&self.keys).zip(effects)
         {
             if let Some(error) = effect.denial.as_ref().filter(|_| interest.learning.is_some() && reply.is_some()) {
@@ -418,6 +418,11 @@ impl Interests {
                 record_script_holder(&targets.fair, key, (&write.tokens[index], client), sent_at, after);
                 targets.fair.record_granted_attempt(key, &write.tokens[index]);
                 continue;
+            }
+            if let KeyScope::Detected(form) = interest.scope
+                && has_filled(form, effect.before.as_ref(), *leased_tokens != 0, after)
+            {
+                targets.detection_table.mark_cache(key);
             }
             if let (Some(learning), Some(before), Some(reply)) = (&interest.learning, &effect.before, reply) {
                 self.learn((key, interest.scope), learning, (before, after), reply, sent_at);

@@ -55,14 +55,14 @@ impl Observation {
             };
             let (form, caller) = match is_set_nx {
                 true => (AttemptForm::SetNx, callers.client),
-                false => (AttemptForm::Script(&write.tokens), callers.service),
+                false => (AttemptForm::Script { tokens: &write.tokens, fair: &targets.fair }, callers.service),
             };
             let attempt = LibraryAttempt { store: &targets.node.store, key: &key.key, stops };
             let stop = match attempt.admit(form, is_waiting, caller).await {
                 Verdict::Run => continue,
                 Verdict::RefuseAsHeld(stop) if stops == Stops::NamedFreeze || !is_set_nx => stop,
                 // A `SET NX` refuses by itself, in whichever form it has.
-                Verdict::RefuseAsHeld(_) | Verdict::RunAsHolder => {
+                Verdict::RefuseAsHeld(_) | Verdict::RunExempt => {
                     interest.taking = None;
                     continue;
                 }

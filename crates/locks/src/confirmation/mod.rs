@@ -49,14 +49,20 @@ impl LeaseConfirmation {
         let lease_ms = self.lease_ms_of(spec);
         let request =
             if spec.is_set_nx() { self.library_request(key, lease_ms) } else { self.permit_request(key, lease_ms) };
-        request.is_some_and(|request| !request.is_granted()) || self.is_needed_for_all()
+        request.is_some_and(|request| self.must_wait(&request)) || self.is_needed_for_all()
+    }
+
+    /// A library locks as on Redis where Lockgate's own user cannot use the upstream, and so keeps no register.
+    #[inline]
+    fn must_wait(&self, request: &PermitRequest<'_>) -> bool {
+        !request.is_granted() && (!request.is_library || self.node.compatibility.is_compatible())
     }
 
     /// Whether a lease that a client's own command has set must pass [`Self::confirm_forwarded`].
     #[inline]
     pub fn is_needed_for_forwarded(&self, key: &LockKey, lease_ms: u64) -> bool {
         self.library_request(key, lease_ms)
-            .is_some_and(|request| !request.is_granted() || !self.master_confirmation.are_all_confirmed())
+            .is_some_and(|request| self.must_wait(&request) || !self.master_confirmation.are_all_confirmed())
     }
 
     /// The lease of a grant that is made now; `u64::MAX` without an expiry.
@@ -130,7 +136,7 @@ impl LeaseConfirmation {
         if !self.master_confirmation.are_all_confirmed() {
             Box::pin(self.master_confirmation.confirm(key.lock_name())).await?;
         }
-        match request.filter(|request| !request.is_granted()) {
+        match request.filter(|request| self.must_wait(request)) {
             Some(request) if !is_grant && self.extends_unregistered() => request.waive(),
             Some(request) => Box::pin(self.wait_for_permit(request, is_grant)).await?,
             None => {}

@@ -178,6 +178,8 @@ requests! {
     "token" => TokenUsed { used: TokenUse } -> bool,
     /// Makes a peer forget the family with this glob, as of a Unix time.
     "forget" => ForgetFamily { [glob: LockKey] at_s: u64 } -> (),
+    /// Asks whether the peer has seen a holder in the key's family replace its token with data.
+    "cache" => IsCache { [key: LockKey] } -> bool,
     /// One-way: describes a lock script.
     "script" => LockScript { digest: ScriptDigest, shape: LockScriptShape },
     /// One-way: names the sender's first poller of the key.

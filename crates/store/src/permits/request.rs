@@ -37,7 +37,7 @@ pub struct PermitRequest<'a> {
     leases: &'a LeaseRegistry,
     pub key: &'a LockKey,
     lease_ms: u64,
-    is_library: bool,
+    pub is_library: bool,
 }
 
 impl<'a> PermitRequest<'a> {

@@ -126,6 +126,7 @@ fn requests_about_recovery_and_inspection_keep_their_wire_form() {
     let lock =
         |left_ms| LockReading { key: key(), hold: 5, left_ms: OrEmpty(left_ms), is_unique: true, node: bytes("n") };
     pin("holders|0||3|k|5||1|n|3|k|5|6|1|n", FindHolders { locks: vec![lock(None), lock(Some(6))] });
+    pin("cache|3|k", IsCache { key: LockKey::new(3, b"k") });
     pin("gone|0||10.0.0.7", ClientsGone { addresses: vec![[10, 0, 0, 7].into()] });
     pin("locks|3|", KnownLocks { db: 3 });
     pin("leaving|0||", CleanDeparture { unlisted_for_ms: OrEmpty(None) });

@@ -208,6 +208,9 @@ impl Session {
             {
                 Outcome::Failed
             }
+            Some(Reply::Error(error)) if error.contains("its lease ended") && asked_us + ttl_ms * 500 <= now_us => {
+                Outcome::Failed
+            }
             Some(_) if !history.had_fault_since(asked_us) => history.fail(format!("{owner} gets {reply:?}")),
             Some(_) => Outcome::Failed,
             None => Outcome::Unknown,
