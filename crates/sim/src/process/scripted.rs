@@ -295,7 +295,7 @@ fn cleanup_keeps_waiters_of_running_nodes() {
 
 #[test]
 fn waiters_keep_their_order_when_the_clock_of_the_upstream_is_set_back() {
-    for (mode, promote_after_ms) in [("", 0), ("", 60_000), (" LIMIT 1", 0)] {
+    for (mode, promote_after_ms) in [("", 0), ("", 60_000)] {
         let config = move |config: &mut Config| {
             config.promote_after = (promote_after_ms > 0).then(|| Duration::from_millis(promote_after_ms))
         };

@@ -6,6 +6,7 @@ from servers.wait import eventually
 
 from .deployment import Rules
 from .faults import Faults
+from .outputs import list_all_locks
 from .steps import Steps
 
 
@@ -81,6 +82,9 @@ class Application:
             self._comparison.report.add("the guard has ended early", "LOCK.ENDGUARD found none")
         with self._comparison.timers.suspended():
             self._comparison.subject.settle()
+            # After a node's crash, one full listing reads every string to find that node's locks.
+            for node in self._comparison.subject.all_nodes:
+                list_all_locks(node)
 
     def _await_freezes(self, count):
         eventually(

@@ -34,6 +34,12 @@ def check_outputs(comparison, held_keys):
         _search(node, node.event_streams() | {"the log": node.log()}, report)
 
 
+def list_all_locks(node):
+    cursor, *_ = _read_command_page(node, 0)
+    while cursor != 0:
+        cursor, *_ = _read_command_page(node, cursor)
+
+
 def _sample_data(snapshot):
     families = {}
     for key in sorted(filter(canaries.find, snapshot)):
