@@ -3,15 +3,21 @@
 
 use std::sync::Arc;
 
+use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::LockKey;
 use lockgate_locks::freeze::{ensure_not_frozen, ensure_not_frozen_by_name};
+use lockgate_node::Node;
 use lockgate_node::error::LockError;
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::{NoPermit, Store};
 use lockgate_upstream::call::caller::LinkCaller;
 
-use crate::fair::FairKeys;
+/// Knows the families whose holders replace their token with data.
+pub trait CacheEvidence: Send + Sync {
+    /// Whether any node has seen a key of the family of `key` filled.
+    fn is_cache<'a>(&'a self, node: &'a Node, key: &'a LockKey) -> LocalBoxFuture<'a, bool>;
+}
 
 /// What can stop an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +36,8 @@ pub enum AttemptForm<'a> {
     /// The script renews or re-enters the lock if the key has one of `tokens`.
     Script {
         tokens: &'a [Arc<[u8]>],
-        fair: &'a FairKeys,
+        caches: &'a dyn CacheEvidence,
+        node: &'a Node,
     },
 }
 
@@ -96,10 +103,10 @@ impl LibraryAttempt<'_> {
         caller: &LinkCaller,
     ) -> Verdict {
         let is_held = match form {
-            AttemptForm::Script { tokens, fair } => {
+            AttemptForm::Script { tokens, caches, node } => {
                 let probe = ProbeRequest::new(&self.key.name, tokens.iter().map(|token| &**token), 0);
                 if probe.run(caller).await.is_ok_and(|key| key.stored_mask != 0)
-                    || fair.detection_table.is_cache(&fair.node, self.key).await
+                    || caches.is_cache(node, self.key).await
                 {
                     return Verdict::RunExempt;
                 }

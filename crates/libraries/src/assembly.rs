@@ -45,7 +45,7 @@ impl Libraries {
             wait_queues: wait_queues.clone(),
             waiters: calls.waiters.clone(),
             confirmation: queues.confirmation.clone(),
-            detection_table: detection_table.clone(),
+            caches: detection_table.clone(),
         });
         let adoption = Arc::new(Adoption {
             node: node.clone(),

@@ -1,6 +1,7 @@
 //! The detected families whose holders replace their token with data, as a cache does with its placeholder. Such a lock only saves work, and
 //! its script also reads the cache, so no freeze or guard fails that script.
 
+use futures_util::future::LocalBoxFuture;
 use lockgate_core::detect::{KeyScope, TokenForm};
 use lockgate_core::domain::LockKey;
 use lockgate_core::fair::{KeyKind, KeyProbe, is_token};
@@ -9,6 +10,7 @@ use lockgate_node::Node;
 use lockgate_node::peers::query;
 
 use super::table::DetectionTable;
+use crate::admission::CacheEvidence;
 
 /// Beyond this number of families, all are forgotten and found again.
 const CACHES_MAX: usize = 4096;
@@ -35,18 +37,21 @@ impl DetectionTable {
         let family = self.families.read().find(key.db, &key.name).map(|family| family.id());
         family.is_some_and(|family| self.caches.lock().contains(&family))
     }
+}
 
-    /// Whether any node has seen a key of the family of `key` filled.
-    pub async fn is_cache(&self, node: &Node, key: &LockKey) -> bool {
-        if !matches!(self.scope_of(key), KeyScope::Detected(_)) {
-            return false;
-        }
-        if !self.has_seen_cache(key)
-            && !node.membership.is_alone()
-            && node.rpc.query_all(query::IsCache { key: key.clone() }).await.values().any(|is_cache| *is_cache)
-        {
-            self.mark_cache(key);
-        }
-        self.has_seen_cache(key)
+impl CacheEvidence for DetectionTable {
+    fn is_cache<'a>(&'a self, node: &'a Node, key: &'a LockKey) -> LocalBoxFuture<'a, bool> {
+        Box::pin(async move {
+            if !matches!(self.scope_of(key), KeyScope::Detected(_)) {
+                return false;
+            }
+            if !self.has_seen_cache(key)
+                && !node.membership.is_alone()
+                && node.rpc.query_all(query::IsCache { key: key.clone() }).await.values().any(|is_cache| *is_cache)
+            {
+                self.mark_cache(key);
+            }
+            self.has_seen_cache(key)
+        })
     }
 }

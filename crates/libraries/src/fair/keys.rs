@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use super::key_state::{Contention, KeyEvent, KeyState, PollerClient, Watch};
 use super::messages::HeadMessage;
 use super::table::FairTable;
-use crate::detection::DetectionTable;
+use crate::admission::CacheEvidence;
 use crate::logic::fair::wake_channel::MessageLibrary;
 use crate::logic::fair::{Contender, ContenderId, FirstAttempt, KeySize, RefusalReply, WaitStyle, hash_token};
 
@@ -37,7 +37,7 @@ pub struct FairKeys {
     pub wait_queues: Arc<WaitQueues>,
     pub waiters: Arc<Waiters>,
     pub confirmation: Arc<LeaseConfirmation>,
-    pub detection_table: Arc<DetectionTable>,
+    pub caches: Arc<dyn CacheEvidence>,
 }
 
 impl FairKeys {

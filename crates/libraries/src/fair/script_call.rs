@@ -332,7 +332,11 @@ impl LockScriptCall {
         let keys: Vec<&LockKey> = std::iter::once(&self.key).chain(&self.further_keys).collect();
         let mut is_grant = true;
         for key in &keys {
-            let form = AttemptForm::Script { tokens: slice::from_ref(&self.attempt.token), fair: &self.fair };
+            let form = AttemptForm::Script {
+                tokens: slice::from_ref(&self.attempt.token),
+                caches: &*self.fair.caches,
+                node: &self.fair.node,
+            };
             let admission = LibraryAttempt { store: &self.fair.node.store, key, stops: Stops::All };
             let to_error = |stop: LockError| format!("-{stop}\r\n").into_bytes();
             match admission.admit(form, self.attempt.is_waiting(), service).await {

@@ -29,12 +29,19 @@ use lockgate_upstream::link::{Link, ReplyLoss};
 use lockgate_upstream::router::Router;
 
 use super::command::WriteKind;
-use super::protection::KeyAttempt;
 use super::writing_scripts::WritingScripts;
+use crate::admission::Stops;
 use crate::detection::{DetectionTable, Learner, LearningCall, has_filled};
 use crate::fair::{FairKeys, ScriptAttempt, apply_write, record_script_holder};
 
 const RECOVERY_RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The command tries to take one of its keys.
+#[derive(Clone, Copy)]
+pub(super) struct KeyAttempt {
+    pub stops: Stops,
+    pub is_set_nx: bool,
+}
 
 /// The components that learn what a forwarded command has done.
 pub struct EffectTargets {

@@ -11,9 +11,8 @@ use super::command::{Taking, WriteKind};
 use super::context::WriteContext;
 use super::evidence::choose_evidence;
 use super::key_use::KeyUse;
-use super::observation::{GrantAbility, KeyInterest};
+use super::observation::{GrantAbility, KeyAttempt, KeyInterest};
 use super::own_hold::OwnHold;
-use super::protection::KeyAttempt;
 use crate::admission::Stops;
 
 /// A profile is recognized by this many members.

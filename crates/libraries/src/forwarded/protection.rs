@@ -6,16 +6,9 @@ use lockgate_node::error::{LockError, Unconfirmed};
 use lockgate_store::forwarded::{ObservedWrite, WriteEffect};
 use lockgate_upstream::call::caller::LinkCaller;
 
-use super::observation::{Interests, Observation};
+use super::observation::{Interests, KeyAttempt, Observation};
 use crate::admission::{AttemptForm, LibraryAttempt, Stops, Verdict};
 use crate::logic::fair::RefusalReply;
-
-/// The command tries to take one of its keys.
-#[derive(Clone, Copy)]
-pub(super) struct KeyAttempt {
-    pub stops: Stops,
-    pub is_set_nx: bool,
-}
 
 /// Who reads the keys of an attempt that may be stopped.
 #[derive(Clone, Copy)]
@@ -55,7 +48,14 @@ impl Observation {
             };
             let (form, caller) = match is_set_nx {
                 true => (AttemptForm::SetNx, callers.client),
-                false => (AttemptForm::Script { tokens: &write.tokens, fair: &targets.fair }, callers.service),
+                false => (
+                    AttemptForm::Script {
+                        tokens: &write.tokens,
+                        caches: &*targets.detection_table,
+                        node: &targets.node,
+                    },
+                    callers.service,
+                ),
             };
             let attempt = LibraryAttempt { store: &targets.node.store, key: &key.key, stops };
             let stop = match attempt.admit(form, is_waiting, caller).await {

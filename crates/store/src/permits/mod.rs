@@ -3,9 +3,11 @@
 
 mod copy_progress;
 mod gate;
+mod refusal;
 mod request;
 
 pub use copy_progress::CopyProgress;
 pub(crate) use gate::NO_PERMIT_REASON;
 pub use gate::{GrantGate, PERMIT_TIMEOUT};
-pub use request::{NoPermit, PermitRequest};
+pub use refusal::NoPermit;
+pub use request::PermitRequest;
