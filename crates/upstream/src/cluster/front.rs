@@ -84,6 +84,7 @@ impl ClusterNodes for Cluster {
 
     fn set_upstream_info(&self, upstream_info: Rc<UpstreamInfo>) {
         self.upstream_info.replace(upstream_info);
+        let _ = self.has_upstream_info.set(());
     }
 
     fn record_replication_info(&self, master: &Address, reply: &[u8]) -> Vec<u8> {

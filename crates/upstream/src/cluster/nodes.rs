@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use super::flush::FlushTimer;
@@ -62,6 +63,8 @@ pub(crate) struct Cluster {
     slot_map_rx: RefCell<ordered_watch::Receiver<Arc<SlotMap>>>,
     nodes: RefCell<NodeTable>,
     pub(super) upstream_info: RefCell<Rc<UpstreamInfo>>,
+    /// Set once the upstream's command table has replaced the built-in one.
+    pub(super) has_upstream_info: SetOnce<()>,
     /// Grows whenever a slot is routed to another node.
     routes_version: Cell<u64>,
     pub(super) flush_timer: Rc<FlushTimer>,
@@ -93,6 +96,7 @@ impl Cluster {
             slot_map_rx,
             nodes,
             upstream_info,
+            has_upstream_info: SetOnce::new(),
             routes_version,
             flush_timer,
             stalled_slots: RefCell::default(),

@@ -191,13 +191,26 @@ impl ClusterConnection {
             if frame.arg_count == 0 {
                 continue;
             }
-            if frame.is_multibulk {
-                return Ok(Some(command.to_vec()));
-            }
             let mut whole = Vec::new();
-            encode_command(&inline::split_inline_command(&command).unwrap_or_default(), &mut whole);
+            if frame.is_multibulk {
+                whole.extend_from_slice(&command);
+            } else {
+                encode_command(&inline::split_inline_command(&command).unwrap_or_default(), &mut whole);
+            }
+            if !self.cluster.has_upstream_info.initialized() {
+                Box::pin(self.wait_until_described(&whole)).await?;
+            }
             return Ok(Some(whole));
         }
+    }
+
+    /// Only the upstream's command table has the masters and the effect of a command that is newer than Lockgate.
+    async fn wait_until_described(&self, command: &[u8]) -> CommandResult {
+        if args(command).next().is_none_or(|name| self.cluster.upstream_info().table.find(name).is_some()) {
+            return Ok(());
+        }
+        let table = tokio::time::timeout(self.cluster.retry_timeout(), self.cluster.has_upstream_info.wait());
+        self.race_disconnect(table).await?.map(drop).map_err(|_| CommandError::Closed)
     }
 
     /// Waits for more input from the client, or handles one `CLIENT KILL` or `CLIENT UNBLOCK`.
