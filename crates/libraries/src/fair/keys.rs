@@ -8,7 +8,7 @@ use std::time::Duration;
 use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel};
 use lockgate_core::fair::is_token;
 use lockgate_locks::call::Waiters;
-use lockgate_locks::confirmation::LeaseConfirmation;
+use lockgate_locks::confirmation::{LeaseChange, LeaseConfirmation};
 use lockgate_locks::events::EventStream;
 use lockgate_locks::holds::Holds;
 use lockgate_locks::wait_queues::WaitQueues;
@@ -52,9 +52,9 @@ impl FairKeys {
         if self.confirmation.is_needed_for_forwarded(key, left_ms) {
             let confirmation = self.confirmation.clone();
             let key = key.clone();
-            self.node
-                .tasks
-                .spawn(Box::pin(async move { _ = confirmation.confirm_forwarded(&key, left_ms, false).await }));
+            self.node.tasks.spawn(Box::pin(async move {
+                _ = confirmation.confirm_forwarded(&key, left_ms, LeaseChange::Extended).await
+            }));
         }
     }
 

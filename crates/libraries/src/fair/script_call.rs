@@ -8,6 +8,7 @@ use futures_util::future::{LocalBoxFuture, OptionFuture, join3, try_join_all};
 use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel, Resp};
 use lockgate_core::fair::KeyProbe;
 use lockgate_locks::call::StopWaiting;
+use lockgate_locks::confirmation::LeaseChange;
 use lockgate_locks::context::RequestContext;
 use lockgate_node::error::LockError;
 use lockgate_store::probe::ProbeRequest;
@@ -330,7 +331,7 @@ impl LockScriptCall {
             return Err(CallError::Unavailable("the client has left".into()));
         }
         let keys: Vec<&LockKey> = std::iter::once(&self.key).chain(&self.further_keys).collect();
-        let mut is_grant = true;
+        let mut change = LeaseChange::Granted;
         for key in &keys {
             let form = AttemptForm::Script {
                 tokens: slice::from_ref(&self.attempt.token),
@@ -341,7 +342,7 @@ impl LockScriptCall {
             let to_error = |stop: LockError| format!("-{stop}\r\n").into_bytes();
             match admission.admit(form, self.attempt.is_waiting(), service).await {
                 Verdict::Run => {}
-                Verdict::RunExempt => is_grant = false,
+                Verdict::RunExempt => change = LeaseChange::Extended,
                 Verdict::RefuseAsHeld(stop) => {
                     return Ok(self.attempt.refuse_stopped(attempt, resp).unwrap_or_else(|| to_error(stop)));
                 }
@@ -367,7 +368,7 @@ impl LockScriptCall {
         let confirmation = &self.fair.confirmation;
         let leases = keys.iter().zip(&reads).filter_map(|(key, read)| Some((*key, read.set_lease_ms?)));
         let unconfirmed = leases.filter(|(key, lease_ms)| confirmation.is_needed_for_forwarded(key, *lease_ms));
-        let confirmed = try_join_all(unconfirmed.map(|(key, ms)| confirmation.confirm_forwarded(key, ms, is_grant)));
+        let confirmed = try_join_all(unconfirmed.map(|(key, ms)| confirmation.confirm_forwarded(key, ms, change)));
         confirmed.await.map_err(|why| CallError::Lost(why.to_string()))?;
         Ok(reply)
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use lockgate_core::recovery::{KnownLock, Snapshot};
 use lockgate_node::hold_id::HoldId;
+use lockgate_store::forwarded::LockRecord;
 
 use super::context::WriteContext;
 
@@ -18,8 +19,8 @@ pub(super) struct OwnHold {
     pub leased_tokens: u32,
     /// Whether the leased key is a hash or sorted set. `None` if there is no lease.
     pub is_collection: Option<bool>,
-    /// The number of the lock's record, if the lock has time left.
-    pub lock_number: Option<u64>,
+    /// The lock's record, if the lock has time left.
+    pub record: Option<LockRecord>,
 }
 
 impl OwnHold {
@@ -28,7 +29,8 @@ impl OwnHold {
         let targets = context.targets;
         let leases = targets.node.store.leases();
         let read = |lock: KnownLock<'_>| {
-            (lock.value.map(Arc::<[u8]>::from), (lock.until > leases.now()).then_some(lock.number))
+            let record = LockRecord { number: lock.number, until: lock.until };
+            (lock.value.map(Arc::<[u8]>::from), (lock.until > leases.now()).then_some(record))
         };
         let lock = leases.is_in_use().then(|| leases.read_lock(key_hash, context.db, name, read)).flatten();
         // With recovery, any hold on another key is in the ledger.
@@ -41,7 +43,7 @@ impl OwnHold {
         }
         let tokens = || context.command.carried_values().iter().map(|&(_, token)| token);
         let is_held = |value: &[u8]| hold == Some(HoldId::from_value(value)) && !context.source.has_call_on(key_hash);
-        let (lease, lock_number) = lock.unwrap_or_default();
+        let (lease, record) = lock.unwrap_or_default();
         let snapshot = lease.as_deref().and_then(Snapshot::parse);
         // An unprotected lock has no lease, and its release has to be logged too.
         let is_leased = |token: &[u8]| match (&snapshot, &lease) {
@@ -53,7 +55,7 @@ impl OwnHold {
             exists: true,
             leased_tokens: tokens().enumerate().map(|(index, token)| u32::from(is_leased(token)) << index).sum(),
             is_collection: lease.is_some().then_some(snapshot.is_some()),
-            lock_number,
+            record,
             value: lease
                 .filter(|value| is_held(value))
                 .or_else(|| tokens().find(|token| is_held(token)).map(Arc::from)),

@@ -93,7 +93,7 @@ impl ReadPlanner<'_, '_> {
             form,
             leased_tokens: own.leased_tokens,
             is_leased_collection: own.is_collection == Some(true),
-            lock_number: own.lock_number,
+            record: own.record,
             hold_evidence,
         };
         (is_recorded || after > KeyRead::Nothing).then(|| (key(), interest))

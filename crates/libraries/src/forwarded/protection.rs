@@ -2,6 +2,7 @@
 
 use futures_util::future::{LocalBoxFuture, try_join_all};
 use lockgate_core::domain::Resp;
+use lockgate_locks::confirmation::LeaseChange;
 use lockgate_node::error::{LockError, Unconfirmed};
 use lockgate_store::forwarded::{ObservedWrite, WriteEffect};
 use lockgate_upstream::call::caller::LinkCaller;
@@ -89,13 +90,17 @@ impl Interests {
         let confirmation = &self.targets.fair.confirmation;
         let leases = write.keys.iter().zip(&self.keys).zip(effects).filter_map(|((key, interest), effect)| {
             let lease_ms = effect.set_lease_ms.filter(|ms| confirmation.is_needed_for_forwarded(&key.key, *ms))?;
-            let is_grant = interest.taking.is_some_and(|taking| taking.stops != Stops::NamedFreeze);
-            Some((key.key.clone(), lease_ms, is_grant))
+            let change = match interest.taking {
+                Some(taking) if taking.stops != Stops::NamedFreeze => LeaseChange::Granted,
+                _ if effect.is_shortened => LeaseChange::Shortened,
+                _ => LeaseChange::Extended,
+            };
+            Some((key.key.clone(), lease_ms, change))
         });
         let leases: Vec<_> = leases.collect();
         let confirmation = (!leases.is_empty()).then(|| confirmation.clone())?;
         Some(Box::pin(async move {
-            let all = leases.iter().map(|(key, ms, is_grant)| confirmation.confirm_forwarded(key, *ms, *is_grant));
+            let all = leases.iter().map(|(key, ms, change)| confirmation.confirm_forwarded(key, *ms, *change));
             try_join_all(all).await.map(drop)
         }))
     }

@@ -7,6 +7,7 @@ use lockgate_core::domain::Fence;
 use lockgate_core::locks::{Grant, ValueSpec};
 use lockgate_core::value::LockValue;
 use lockgate_locks::call::{CallStage, GrantOrigin, Requester};
+use lockgate_locks::confirmation::LeaseChange;
 use lockgate_locks::events::GrantKind;
 use lockgate_locks::value::set_nx_lease_ms;
 use lockgate_node::error::{LockError, UnconfirmedChange};
@@ -89,7 +90,8 @@ impl SetNxCall<'_> {
         let confirmation = &runner.fair.confirmation;
         // A holder goes on during a restart guard.
         if runner.node.store.leases().library_guard(key).is_some() {
-            let confirmed = confirmation.confirm_forwarded(key, confirmation.lease_ms_of(&spec), false).await;
+            let confirmed =
+                confirmation.confirm_forwarded(key, confirmation.lease_ms_of(&spec), LeaseChange::Extended).await;
             confirmed.map_err(|why| LockError::unconfirmed(key, UnconfirmedChange::Extension, why))?;
         } else if runner.grants.needs_confirmation(key, &spec) {
             let grant = Grant { fence: Fence(0), value: value.clone() };

@@ -26,6 +26,15 @@ pub const UNCONFIRMED_RETRY_INTERVAL_MS: u64 = 200;
 /// A confirmation this short counts as part of the way to the client, which every lease has to pay for.
 pub const PROMPT_CONFIRMATION_MS: u64 = 50;
 
+/// What a client's own command has done to a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaseChange {
+    Granted,
+    Extended,
+    /// Libraries give a lock back like this, so the reply may come after the lease has ended.
+    Shortened,
+}
+
 /// Decides whether a lease that the master has written may be acknowledged.
 pub struct LeaseConfirmation {
     node: Arc<Node>,
@@ -123,8 +132,15 @@ impl LeaseConfirmation {
     }
 
     /// Like [`Self::confirm`], for a lease that a client's own command has set. `wait_replicas` does not apply to such commands.
-    pub async fn confirm_forwarded(&self, key: &LockKey, lease_ms: u64, is_grant: bool) -> Result<(), Unconfirmed> {
-        self.within_lease(lease_ms, self.confirm_with(key, self.library_request(key, lease_ms), is_grant)).await
+    pub async fn confirm_forwarded(
+        &self,
+        key: &LockKey,
+        lease_ms: u64,
+        change: LeaseChange,
+    ) -> Result<(), Unconfirmed> {
+        let confirmation = self.confirm_with(key, self.library_request(key, lease_ms), change == LeaseChange::Granted);
+        let limit_ms = if change == LeaseChange::Shortened { u64::MAX } else { lease_ms };
+        self.within_lease(limit_ms, confirmation).await
     }
 
     async fn confirm_with(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use lockgate_core::detect::{TokenForm, is_extension};
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyKind, KeyProbe, TOKEN_BYTES_MAX, is_token};
 use lockgate_core::recovery::{KeyState, Origin, Release, Snapshot, can_identify_hold};
 use lockgate_core::value::LockValue;
@@ -70,6 +70,14 @@ impl HoldEvidence {
     }
 }
 
+/// What this node's ledger has about a lock before a command.
+#[derive(Debug, Clone, Copy)]
+pub struct LockRecord {
+    pub number: u64,
+    /// The latest time at which the lock expires.
+    pub until: MonotonicTime,
+}
+
 /// One key of a forwarded command.
 #[derive(Debug)]
 pub struct ObservedKey {
@@ -87,8 +95,8 @@ pub struct ObservedKey {
     pub leased_tokens: u32,
     /// That lease is a hash or sorted set.
     pub is_leased_collection: bool,
-    /// The number of this node's record, if the key is its lock and has time left before the command.
-    pub lock_number: Option<u64>,
+    /// Set if the key is this node's lock, and has time left before the command.
+    pub record: Option<LockRecord>,
     /// With this evidence the key becomes a lock of this node.
     pub hold_evidence: Option<HoldEvidence>,
 }
@@ -108,7 +116,7 @@ impl ObservedKey {
             form,
             leased_tokens: 0,
             is_leased_collection: false,
-            lock_number: None,
+            record: None,
             hold_evidence: None,
         }
     }
@@ -151,6 +159,8 @@ pub struct WriteEffect {
     pub shows_write: bool,
     /// The lease of a lock that the command may have taken or renewed; `u64::MAX` without an expiry.
     pub set_lease_ms: Option<u64>,
+    /// That lease ends before the one that the lock had.
+    pub is_shortened: bool,
 }
 
 impl WriteEffect {
@@ -228,7 +238,8 @@ impl ObservedWrite {
                 Some(((content, receipt), read)) => {
                     let before = effect.before.as_ref();
                     let origin = key.hold_evidence.and_then(|evidence| evidence.to_origin(before, read));
-                    let origin = origin.unwrap_or_else(|| key.lock_number.map_or(Origin::Write, Origin::WriteToLock));
+                    let origin = origin.or(key.record.map(|record| Origin::WriteToLock(record.number)));
+                    let origin = origin.unwrap_or(Origin::Write);
                     let left_ms = before.and_then(|before| before.left_ms).unwrap_or(0);
                     let tokens = self.tokens_in(released).map(|token| (to_release(token), left_ms));
                     outcome = outcome.and(leases.record(&key.key, (content.state(), origin), tokens, receipt));
@@ -241,6 +252,9 @@ impl ObservedWrite {
                             _ => !is_refused && leases.ledger(&key.key).has_lock(&key.key),
                         };
                     effect.set_lease_ms = may_have_set_lease.then(|| read.left_ms.unwrap_or(u64::MAX));
+                    effect.is_shortened = effect.set_lease_ms.is_some_and(|ms| {
+                        ms < left_ms || key.record.is_some_and(|record| leases.now().plus_ms(ms) < record.until)
+                    });
                 }
                 None if !key.can_do_without_number(effect) && key.hold_evidence == Some(HoldEvidence::Exists) => {
                     let mut ledger = leases.ledger(&key.key);

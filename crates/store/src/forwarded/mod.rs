@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 pub use self::dry_run::{DryRecorder, KeyChange};
 use self::effect::NumberedRead;
-pub use self::effect::{HoldEvidence, ObservedKey, ObservedWrite, WriteEffect};
+pub use self::effect::{HoldEvidence, LockRecord, ObservedKey, ObservedWrite, WriteEffect};
 use self::probes::read_separately;
 pub use self::probes::{KeyRead, ReadReplies};
 use crate::error::{Result, StoreError};
