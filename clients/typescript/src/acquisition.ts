@@ -1,23 +1,25 @@
 import { DeadlockError, type LockLostError, LockTimeoutError, withKey } from "./errors.js";
-import { DELAY_MAX_MS, Hold, type Observer, reportLoss } from "./hold.js";
+import { type Commons, DELAY_MAX_MS, Hold, type Observer, reportLoss } from "./hold.js";
 import type { Logger } from "./logger.js";
 import type { Caller } from "./nesting.js";
 import { Owner } from "./owner.js";
 import type { LockKey, Request } from "./request.js";
-import type { Sessions } from "./session.js";
+import { Trace } from "./tracing.js";
 
 /** The holds of one call, which are granted, lost and ended together. It takes its keys in sorted order, so that two calls cannot deadlock. */
 export class Acquisition implements Observer {
   readonly request: Request;
   readonly holds: Hold[] = [];
   isHeld = false;
+  waitedMs = 0;
   loss: LockLostError | undefined;
   /** Aborted at a loss, and by the call's own signal. */
   readonly #controller = new AbortController();
   readonly #client: object;
-  readonly #sessions: Sessions;
+  readonly #commons: Commons;
   readonly #logger: Logger;
   readonly #name: string;
+  readonly #trace: Trace | undefined;
   /** Keeps the process alive, which no socket or timer of a hold does. */
   readonly #keepAlive = setInterval(() => undefined, DELAY_MAX_MS);
   /** The holds of the lock through which the call was made, and of those that it was taken through. Only these can be entered again. */
@@ -32,12 +34,13 @@ export class Acquisition implements Observer {
     this.#controller.abort(this.request.signal?.reason);
   };
 
-  constructor(client: object, sessions: Sessions, request: Request, logger: Logger, name: string) {
+  constructor(client: object, commons: Commons, request: Request, logger: Logger, name: string) {
     this.#name = name;
     this.#client = client;
-    this.#sessions = sessions;
+    this.#commons = commons;
     this.request = request;
     this.#logger = logger;
+    this.#trace = Trace.start(request);
     request.signal?.addEventListener("abort", this.#onAbort);
   }
 
@@ -47,7 +50,8 @@ export class Acquisition implements Observer {
 
   /** Resolves when work can start. `end` has to follow in any case. `origin` is the lock through which the call was made, if there is one. */
   async start(origin: Caller | Acquisition | undefined): Promise<void> {
-    const deadline = performance.now() + this.request.waitMs;
+    const startedAt = performance.now();
+    const deadline = startedAt + this.request.waitMs;
     const caller = origin instanceof Acquisition ? undefined : origin;
     let givenOwner: Owner | undefined;
     if (origin instanceof Acquisition) {
@@ -73,7 +77,9 @@ export class Acquisition implements Observer {
     if (this.#cancellation) throw withKey(this.#cancellation.reason, this.request.keys[0].given);
     this.signal.throwIfAborted();
     this.isHeld = true;
+    this.waitedMs = performance.now() - startedAt;
     for (const hold of this.holds) hold.startMaxHold();
+    this.#trace?.startHold(this.findHold(this.request.keys[0]).fence);
   }
 
   /** Ends the wait, unless the locks are already granted. */
@@ -83,13 +89,14 @@ export class Acquisition implements Observer {
     this.#interrupt?.();
   }
 
-  /** Leaves the queue, or gives up the locks. */
-  async end(): Promise<void> {
+  /** Leaves the queue, or gives up the locks. `refusal` is why the wait has failed. */
+  async end(refusal?: unknown): Promise<void> {
     this.isHeld = false;
     this.#keepAlive.ref();
     await Promise.all(this.holds.map((hold) => hold.leave(this)));
     clearInterval(this.#keepAlive);
     this.request.signal?.removeEventListener("abort", this.#onAbort);
+    this.#trace?.end(refusal ?? this.loss);
   }
 
   /** Lets the process end while the locks are held. */
@@ -128,7 +135,7 @@ export class Acquisition implements Observer {
   }
 
   #addHold(key: LockKey, owner: Owner, deadline: number): Hold {
-    const hold = new Hold({ sessions: this.#sessions, request: this.request, key, owner, deadline, logger: this.#logger }, this);
+    const hold = new Hold({ commons: this.#commons, request: this.request, key, owner, deadline, logger: this.#logger }, this);
     this.holds.push(hold);
     if (!this.#family.has(key.stored)) {
       this.#family.set(key.stored, hold);

@@ -24,8 +24,8 @@ export interface Adapter {
   readonly database: Database;
   /** Runs a command on the user's own client, without its key prefix. */
   call(command: Argument[]): Promise<unknown>;
-  /** Successive calls go to different nodes, if the client knows several. `isReplacement` says that the last one has failed or is slow. */
-  createTransport(onEnd: (error: unknown) => void, isReplacement: boolean): Promise<Transport>;
+  /** Successive turns go to different nodes, if the client knows several. `isReplacement` says that the last one has failed or is slow. */
+  createTransport(onEnd: (error: unknown) => void, turn: number, isReplacement: boolean): Promise<Transport>;
 }
 
 interface Ioredis {
@@ -87,14 +87,10 @@ function toClientArgument(arg: Argument): string | Buffer {
   return typeof arg === "number" ? String(arg) : ArrayBuffer.isView(arg) ? toBuffer(arg) : arg;
 }
 
-/** Returns a function that picks each item of a list in turn, from a random start that spreads processes over the nodes. */
-function roundRobin(): <T>(nodes: T[]) => T {
-  let turn = Math.floor(Math.random() * 1000);
-  return (nodes) => {
-    const node = nodes[turn++ % nodes.length];
-    if (node === undefined) throw new Error("the cluster client is not connected");
-    return node;
-  };
+function pick<T>(nodes: T[], turn: number): T {
+  const node = nodes[turn % nodes.length];
+  if (node === undefined) throw new Error("the cluster client is not connected");
+  return node;
 }
 
 /** With auto-pipelining, early versions of ioredis 5 leave out the name of the command that `call` gets. An explicit pipeline keeps it. */
@@ -106,16 +102,15 @@ async function callIoredis(client: Ioredis, command: Argument[]): Promise<unknow
 }
 
 function adaptIoredis(client: Ioredis): Adapter {
-  const pick = roundRobin();
   const database = new Database(() => (client.isCluster ? undefined : ((client.prevCondition ?? client.condition)?.select ?? client.options.db)));
   return {
     keyPrefix: client.options.keyPrefix ?? "",
     database,
     call: (command) => callIoredis(client, command.map(toClientArgument)),
-    async createTransport(onEnd) {
+    async createTransport(onEnd, turn) {
       // A cluster client learns its nodes when it connects.
       if (client.isCluster && client.nodes("master").length === 0) await callIoredis(client, ["PING"]);
-      const model = client.isCluster ? pick(client.nodes("master")) : client;
+      const model = client.isCluster ? pick(client.nodes("master"), turn) : client;
       const own = model.duplicate({
         db: database.pin() ?? model.options.db,
         sentinels: model.connector?.sentinelIterator?.sentinels ?? model.options.sentinels,
@@ -199,7 +194,6 @@ async function findOtherNodes(own: NodeRedis): Promise<object[]> {
 }
 
 function adaptNodeRedis(client: NodeRedis): Adapter {
-  const pick = roundRobin();
   const isCluster = client.masters !== undefined;
   const isSentinel = client.getMasterNode !== undefined;
   const selection = isCluster || isSentinel || client.execute ? undefined : followSelect(client);
@@ -207,9 +201,9 @@ function adaptNodeRedis(client: NodeRedis): Adapter {
   const checkDatabase = selection?.learn ?? (isCluster ? undefined : refuseSelect());
   /** The other nodes of a Sentinel client, which itself stays with a node that is frozen. */
   let otherNodes: { model: NodeRedis; address: object }[] = [];
-  const findPlainClient = async () => {
+  const findPlainClient = async (turn: number) => {
     if ((isCluster || isSentinel) && !client.isOpen) throw new LockError("the client is not connected: call its connect() before the first lock");
-    if (isCluster) return client.nodeClient(pick(client.masters ?? []));
+    if (isCluster) return client.nodeClient(pick(client.masters ?? [], turn));
     if (isSentinel) return client._execute(false, (master) => master);
     return client.execute ? client.execute((pooled) => pooled) : client;
   };
@@ -221,9 +215,9 @@ function adaptNodeRedis(client: NodeRedis): Adapter {
       if (isCluster) return client.sendCommand(undefined, false, args);
       return isSentinel ? client.sendCommand(false, args) : client.sendCommand(args);
     },
-    async createTransport(onEnd, isReplacement) {
-      const other = isReplacement ? pick([null, ...otherNodes]) : null;
-      const model = other?.model ?? (await findPlainClient());
+    async createTransport(onEnd, turn, isReplacement) {
+      const other = isReplacement ? pick([null, ...otherNodes], turn) : null;
+      const model = other?.model ?? (await findPlainClient(turn));
       await checkDatabase?.(model);
       const db = database.pin();
       const own = model.duplicate({

@@ -1,6 +1,7 @@
 import { type Connection, type Listener, type Outcome, SILENCE_LIMIT_S } from "./connection.js";
 import { describe, fromReply, LockCancelledError, LockError, LockLostError, LockTimeoutError, showsData, UnavailableError } from "./errors.js";
-import { Link } from "./link.js";
+import { type LeaseReply, Link } from "./link.js";
+import type { LocalQueues } from "./local-queues.js";
 import type { Logger } from "./logger.js";
 import { MaxHold } from "./max-hold.js";
 import type { Owner } from "./owner.js";
@@ -9,6 +10,9 @@ import { RETRY_MS, type Sessions } from "./session.js";
 
 /** A loss is reported after this part of the lease. The rest is for clock drift, and for the block to stop. */
 const TRUSTED_PART = 0.9;
+/** A lease is renewed after this part. No node renews a leadership, which has to outlast an outage of a third of its lease. */
+const RENEWAL_PART = 1 / 3;
+const LEADER_RENEWAL_PART = 1 / 5;
 const RENEWAL_INTERVAL_MAX_MS = 5000;
 /** How long after its wait a call is still retried, so that a single try survives a stale connection. */
 const RETRY_GRACE_MS = 500;
@@ -19,8 +23,13 @@ const RELEASE_PATIENCE_MS = 2000;
 /** The longest delay that `setTimeout` takes. */
 export const DELAY_MAX_MS = 2 ** 31 - 1;
 
+/** What all holds of a client share. */
+export interface Commons extends Sessions {
+  readonly localQueues: LocalQueues<Hold>;
+}
+
 export interface HoldSettings {
-  readonly sessions: Sessions;
+  readonly commons: Commons;
   readonly request: Request;
   readonly key: LockKey;
   readonly owner: Owner;
@@ -53,6 +62,7 @@ export class Hold implements Listener {
   /** Resolves when the server has confirmed the release, or the hold has given up. */
   readonly finished: Promise<void>;
   readonly request: Request;
+  readonly startedAt = performance.now();
   fence = 0;
   state: "waiting" | "held" | "ended" = "waiting";
   readonly #settings: HoldSettings;
@@ -60,12 +70,10 @@ export class Hold implements Listener {
   #wasGranted = false;
   /** More than one if the lock was entered again. The last one stays, so that it learns of a loss at the release. */
   readonly #observers = new Set<Observer>();
-  /** The node renews the lock for the connection of this link. */
+  /** The node renews a bound lock for the connection of this link. */
   readonly #home: Link;
   /** A renewal or release that hangs closes its connection, which must not cost other ephemeral locks theirs. */
   readonly #regular: Link;
-  /** With a maximum hold time it is the home link, because only a renewal there reports a lease that is shortened for it. */
-  readonly #renewals: Link;
   readonly #maxHold: MaxHold;
   #isDisconnected = false;
   readonly #grant: PromiseWithResolvers<void> = Promise.withResolvers();
@@ -74,6 +82,9 @@ export class Hold implements Listener {
   #lostOutcome: Outcome | undefined;
   #hasUnansweredRequest = false;
   #lateCopyUntil = -Infinity;
+  /** The end of each hold that has passed the lock to this one, or has tried to. */
+  readonly #predecessors: Promise<void>[] = [];
+  #needsRenewal = false;
   /** The lease has begun no earlier than this. */
   #leaseStart = 0;
   #leaseMs = 0;
@@ -87,11 +98,10 @@ export class Hold implements Listener {
     this.owner.add(this.key.stored);
     this.request = settings.request;
     this.#observers.add(observer);
-    const { regular, ephemeral } = settings.sessions;
+    const { regular, ephemeral } = settings.commons;
     this.#regular = new Link(regular, this, this.key.stored, this.owner.name);
     this.#home = this.request.isEphemeral ? new Link(ephemeral, this, this.key.stored, this.owner.name) : this.#regular;
     this.#maxHold = new MaxHold(this.request.maxHoldMs, this.request.ttlMs);
-    this.#renewals = this.#maxHold.isLimited ? this.#home : this.#regular;
     this.granted = this.#grant.promise;
     this.finished = this.#run();
   }
@@ -114,6 +124,12 @@ export class Hold implements Listener {
     if (!this.#maxHold.isLimited) return;
     this.#maxHold.start(performance.now());
     this.#startLossTimer();
+  }
+
+  /** Asks the server whether the lock is still held. */
+  renewAtOnce(): void {
+    this.#needsRenewal = true;
+    this.#wake?.();
   }
 
   /** The last observer gives up the lock. */
@@ -172,7 +188,11 @@ export class Hold implements Listener {
     } catch (error) {
       this.cancel(error);
     }
-    if (this.fence !== 0 || this.#hasUnansweredRequest) await this.#release();
+    // A transfer must not arrive after the release.
+    if (this.#predecessors.length > 0) await Promise.all(this.#predecessors);
+    const heir = this.#chooseHeir();
+    const isPassedOn = heir && (await this.#passOn(heir));
+    if (!isPassedOn && (this.fence !== 0 || this.#isFenceInDoubt())) await this.#release();
     if (this.#hasUnansweredRequest) this.owner.retire(this.key.stored);
     this.owner.remove(this.key.stored);
     for (const link of new Set([this.#home, this.#regular])) link.close();
@@ -220,9 +240,11 @@ export class Hold implements Listener {
     const wait = waitMs > 0 ? ["WAIT", String(waitMs), "ASYNC"] : [];
     this.#outcome = undefined;
     this.#lostOutcome = undefined;
+    let reply: LeaseReply | undefined;
     try {
-      const options = [...request.options, ...this.#maxHold.toOption(sentAt), ...wait];
-      const { number, leaseMs } = await this.#home.callForLease("LOCK.ACQUIRE", options, false);
+      const options = [...request.toLeaseOptions(this.#maxHold.timeLeftMs(sentAt)), ...request.options, ...wait];
+      reply = await this.#home.callForLease("LOCK.ACQUIRE", options, false);
+      const { number, leaseMs } = reply;
       if (number === null) return false;
       if (number !== 0) {
         this.fence = number;
@@ -236,14 +258,16 @@ export class Hold implements Listener {
     } catch (error) {
       if (error instanceof UnavailableError) {
         this.#hasUnansweredRequest = true;
-        this.#lateCopyUntil = performance.now() + LATE_COPY_MS;
+        if (!reply && error.code === undefined) this.#lateCopyUntil = performance.now() + LATE_COPY_MS;
       }
       throw error;
     }
   }
 
   async #awaitGrant(connection: Connection, sentAt: number): Promise<boolean> {
-    const outcome = await this.#awaitOutcome(connection);
+    const { localQueues } = this.#settings.commons;
+    localQueues.join(this.key.stored, this);
+    const outcome = await this.#awaitOutcome(connection).finally(() => localQueues.leave(this.key.stored, this));
     if (outcome.event === "failed") throw fromReply(outcome.reason ?? "ERR");
     const isCancelled = outcome.event === "cancelled" && performance.now() >= this.#lateCopyUntil;
     if (isCancelled && this.#is("waiting") && !(await this.#home.isQueuingOff())) {
@@ -269,8 +293,9 @@ export class Hold implements Listener {
     return this.#outcome;
   }
 
-  /** Renews the lease until the hold ends. The node does that too, but only a reply tells this process that the lock is still held. */
+  /** Renews the lease until the hold ends. The node does that too for a bound lock, but only a reply tells this process that it is still held. */
   async #keep(): Promise<void> {
+    const renewalPart = this.request.isLeadership ? LEADER_RENEWAL_PART : RENEWAL_PART;
     let hasFailed = false;
     while (this.#is("held") && !this.#loss) {
       const lost = this.#lostOutcome;
@@ -278,16 +303,17 @@ export class Hold implements Listener {
         this.lose(`the server reports '${lost.reason ?? ""}'`);
         break;
       }
-      const dueInMs = Math.min(this.#timeUntil(1 / 3), this.#leaseStart + RENEWAL_INTERVAL_MAX_MS - performance.now());
-      if (dueInMs > 0 && !this.#home.connection?.failure && !hasFailed) {
+      const dueInMs = Math.min(this.#timeUntil(renewalPart), this.#leaseStart + RENEWAL_INTERVAL_MAX_MS - performance.now());
+      if (dueInMs > 0 && !this.#needsRenewal && !this.#home.connection?.failure && !hasFailed) {
         await this.#sleep(dueInMs);
         continue;
       }
+      this.#needsRenewal = false;
       try {
         this.#checkEphemeral(this.#home.connection);
-        if (this.#renewals === this.#regular) await this.#connectForRenewal();
+        await this.#connectForRenewal();
         if (!this.#is("held")) break;
-        if (await this.#renew(this.#renewals)) this.#startLossTimer();
+        if (await this.#renew(this.#regular)) this.#startLossTimer();
         else this.lose("it has expired or was taken away");
         hasFailed = false;
       } catch (error) {
@@ -302,7 +328,7 @@ export class Hold implements Listener {
   async #connectForRenewal(): Promise<void> {
     const earlier = this.#home.connection;
     const connecting = this.#connect(this.#regular, true);
-    if (this.#home.connection !== earlier) {
+    if (this.request.isBound && this.#home.connection !== earlier) {
       this.#maxHold.leaveConnection();
       this.#startLossTimer();
     }
@@ -317,19 +343,27 @@ export class Hold implements Listener {
     }
   }
 
-  /** Starts a new lease, and binds a lock that is not ephemeral to the link's connection. Returns whether the lock is still held. */
+  /** Starts a new lease, and moves a bound lock that is not ephemeral to the link's connection. Returns whether the lock is still held. */
   async #renew(link: Link): Promise<boolean> {
     const sentAt = performance.now();
-    const options = [String(this.request.ttlMs), "FENCE", String(this.fence)];
+    const { number, leaseMs } = await this.#sendRenewal(link);
+    if (!number) return false;
+    // The node's limit is moved and reported only on the lock's own connection. That is safe to use now that the upstream has answered.
+    if (link !== this.#home && (this.#maxHold.isLimited || this.request.isLeadership)) return this.#renew(this.#home);
+    this.#startLease(sentAt, leaseMs);
+    return true;
+  }
+
+  async #sendRenewal(link: Link): Promise<LeaseReply> {
+    const leftMs = this.#maxHold.timeLeftMs(performance.now());
+    const fence = ["FENCE", String(this.fence)];
     const mayAbandon = this.#is("held") && link === this.#regular;
     try {
-      const { number, leaseMs } = await (this.#renewals === this.#home
-        ? link.callForLease("LOCK.ACQUIRE", ["TTL", ...options, this.request.binding, ...this.#maxHold.toOption(sentAt)], mayAbandon)
-        : link.callForLease("LOCK.EXTEND", options, mayAbandon));
-      if (number) this.#startLease(sentAt, leaseMs);
-      return Boolean(number);
+      return await (link === this.#home && this.request.isBound
+        ? link.callForLease("LOCK.ACQUIRE", [...this.request.toLeaseOptions(leftMs), ...fence], mayAbandon)
+        : link.callForLease("LOCK.EXTEND", [this.request.toLeaseMs(leftMs), ...fence], mayAbandon));
     } catch (error) {
-      if (showsData(error)) return false;
+      if (showsData(error)) return { number: null, leaseMs: 0 };
       throw error;
     }
   }
@@ -340,12 +374,33 @@ export class Hold implements Listener {
     this.#maxHold.confirm(sentAt);
   }
 
+  /** Whether the owner may hold the lock under a fence that no reply has told. */
+  #isFenceInDoubt(): boolean {
+    return this.#hasUnansweredRequest || this.#predecessors.length > 0;
+  }
+
+  /** The later call that gets a grant which nobody has used, if the lock is overloaded. */
+  #chooseHeir(): Hold | undefined {
+    if (this.#wasGranted || this.fence === 0 || this.#hasUnansweredRequest) return undefined;
+    return this.#settings.commons.localQueues.chooseHeir(this.key.stored, this, performance.now());
+  }
+
+  /** Returns whether the heir has the lock. */
+  async #passOn(heir: Hold): Promise<boolean> {
+    heir.#predecessors.push(this.finished);
+    try {
+      await this.#connect(this.#regular);
+      return Boolean(await this.#regular.call("LOCK.TRANSFER", [heir.owner.name, "FENCE", String(this.fence)]));
+    } catch {
+      return false;
+    }
+  }
+
   /** Retries for one lease, after which the lock has expired unless a node renews it. */
   async #release(): Promise<void> {
     const { request, logger } = this.#settings;
     const giveUpAt = performance.now() + request.ttlMs;
-    // An unanswered request may have got another fence.
-    const fence = this.#hasUnansweredRequest ? [] : ["FENCE", String(this.fence)];
+    const fence = this.#isFenceInDoubt() ? [] : ["FENCE", String(this.fence)];
     const ownConnection = this.#home.connection;
     let sentCount = 0;
     for (;;) {
@@ -363,11 +418,11 @@ export class Hold implements Listener {
           return;
         }
         // Giving up closes the connection, and an outage is no reason to cost its other ephemeral locks.
-        const isBound = request.isEphemeral && !ownConnection?.failure;
-        if (!(error instanceof UnavailableError) || (performance.now() > giveUpAt && !isBound)) {
+        const isConnected = request.isEphemeral && !ownConnection?.failure;
+        if (!(error instanceof UnavailableError) || (performance.now() > giveUpAt && !isConnected)) {
           if (this.fence !== 0) logger.warn(`the lock ${this.key.quoted} could not be released, and is left to expire: ${describe(error)}`);
           // The node must not go on renewing the lock. The other holds move to a new connection.
-          if (isBound || !request.isEphemeral) this.#home.session.disconnect();
+          if (request.isBound && (isConnected || !request.isEphemeral)) this.#home.session.disconnect();
           this.#hasUnansweredRequest = true;
           return;
         }

@@ -6,6 +6,8 @@ import type { Keys, LockOptions } from "./request.js";
 interface Additions {
   /** The fence of each key, in the order of the call. */
   readonly fences?: readonly number[];
+  /** The milliseconds from the call until the grant. */
+  readonly waited?: number;
   /** Like `Locks.using`, but for this lock's owner. Only its keys, and those of the locks it was taken through, are entered again. */
   readonly using?: <T>(key: Keys, ...rest: [block: Block<T>] | [options: LockOptions, block: Block<T>]) => Promise<T>;
   /** Like `using`, without a block. */

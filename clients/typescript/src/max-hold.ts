@@ -25,9 +25,8 @@ export class MaxHold {
     this.endsAt = this.#endAsOf(now);
   }
 
-  toOption(now: number): string[] {
-    const leftMs = Math.max(Math.ceil(this.#endAsOf(now) - now), 1);
-    return this.isLimited ? ["MAXHOLD", String(Math.min(leftMs, Number.MAX_SAFE_INTEGER))] : [];
+  timeLeftMs(now: number): number {
+    return this.#endAsOf(now) - now;
   }
 
   confirm(leaseStart: number): void {

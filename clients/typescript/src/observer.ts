@@ -2,7 +2,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import type { Adapter } from "./clients.js";
 import { type Connection, type Listener, toMap } from "./connection.js";
 import { UnavailableError, withKey } from "./errors.js";
-import { DELAY_MAX_MS } from "./hold.js";
+import { DELAY_MAX_MS, type Hold } from "./hold.js";
 import { type Leader, toLeader } from "./holders.js";
 import type { Logger } from "./logger.js";
 import { RETRY_MS, Session } from "./session.js";
@@ -12,6 +12,8 @@ const WAIT_MS = 2000;
 
 /** It keeps the connection from being closed as idle. */
 const listener: Listener = { name: "", onOutcome: () => undefined, onDisconnect: () => undefined };
+
+const silentLogger: Logger = { info: () => undefined, warn: () => undefined };
 
 type Info = Parameters<typeof toLeader>[0];
 
@@ -49,6 +51,21 @@ export async function* observeLeader(adapter: Adapter, key: string, signal: Abor
     signal.removeEventListener("abort", disconnect);
     disconnect();
   }
+}
+
+/**
+ * Notices at once that a lock has changed hands. The node reports that by itself only for a lock that it renews.
+ * Renewals find every loss too, so a failure of the watch is not reported. Returns the function that ends the watch.
+ */
+export function watchHolder(adapter: Adapter, hold: Hold): () => void {
+  const controller = new AbortController();
+  const watch = async () => {
+    for await (const holder of observeLeader(adapter, hold.key.given, controller.signal, silentLogger)) {
+      if (holder?.fence !== hold.fence) hold.renewAtOnce();
+    }
+  };
+  watch().catch(() => undefined);
+  return () => controller.abort();
 }
 
 /** Returns undefined if the lock still has the holder of `last` after a while. */

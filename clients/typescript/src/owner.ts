@@ -1,8 +1,24 @@
 import { randomBytes } from "node:crypto";
+import { closeSync, openSync, readSync } from "node:fs";
 import { hostname } from "node:os";
 
-const PROCESS = `${hostname()}:${String(process.pid)}:${randomBytes(9).toString("base64url")}`;
-let count = 0;
+const RANDOM_BYTES = 10;
+
+/** `node:crypto` keeps its generator in the process's memory, which a snapshot of the machine copies. So it only stands in for the kernel's. */
+function drawRandomPart(): string {
+  try {
+    const bytes = Buffer.alloc(RANDOM_BYTES);
+    const file = openSync("/dev/urandom", "r");
+    try {
+      if (readSync(file, bytes) === RANDOM_BYTES) return bytes.toString("hex");
+    } finally {
+      closeSync(file);
+    }
+  } catch {
+    // Windows has no such file, and a sandbox can forbid it.
+  }
+  return randomBytes(RANDOM_BYTES).toString("hex");
+}
 
 /**
  * An owner name and its holds, outermost first.
@@ -16,7 +32,8 @@ export class Owner {
   readonly #retiredKeys = new Set<string>();
 
   constructor(programName: string) {
-    this.name = `${programName && `${programName}:`}${PROCESS}:${String(++count)}`.toWellFormed();
+    // Nothing of it is kept for the next owner, because a memory snapshot would copy that.
+    this.name = `${programName && `${programName}:`}${hostname()}:${String(process.pid)}:${drawRandomPart()}`.toWellFormed();
   }
 
   canTake(key: string): boolean {

@@ -1,7 +1,7 @@
 export type Priority = "low" | "normal" | "high" | "critical" | 0 | 1 | 2 | 3;
 
 export interface LeadOptions {
-  /** The lease in milliseconds, 30,000 by default. It is renewed while the lock is held, and bounds how long a crashed holder keeps it. */
+  /** The lease in milliseconds, 30,000 by default. It is renewed while the lock is held, and bounds how long a crashed holder or a suspended leader keeps it. */
   ttl?: number | undefined;
   /** The longest time in milliseconds for which the lock is held. It then counts as lost, and ends a tenth of `ttl` later, even if this process hangs. */
   maxHold?: number | undefined;
@@ -50,8 +50,10 @@ export class Request {
   readonly maxHoldMs: number;
   readonly isExclusive: boolean;
   readonly mode: string;
-  readonly binding: string;
-  /** The options of `LOCK.ACQUIRE`, except for the wait and the maximum hold time. The server checks their values. */
+  readonly priority: Priority | undefined;
+  /** A leadership lasts only while this process renews it. */
+  isLeadership = false;
+  /** The options of `LOCK.ACQUIRE`, except for the wait and the lease. The server checks their values. */
   readonly options: string[];
 
   constructor(prefix: string, keys: Keys, options: LockOptions) {
@@ -70,10 +72,10 @@ export class Request {
     this.waitMs = wait;
     this.ttlMs = Math.ceil(ttl);
     this.isExclusive = !shared && limit === undefined;
-    const values = { TTL: this.ttlMs, PRIORITY: priority, LIMIT: limit, PERMITS: permits, META: meta };
+    this.priority = priority;
+    const values = { PRIORITY: priority, LIMIT: limit, PERMITS: permits, META: meta };
     this.options = Object.entries(values).flatMap(([name, value]) => (value === undefined ? [] : [name, String(value)]));
-    this.binding = this.isEphemeral ? "EPHEMERAL" : "KEEPALIVE";
-    this.options.push(this.binding, ...(shared ? ["SHARED"] : []));
+    if (shared) this.options.push("SHARED");
   }
 
   static forCampaign(prefix: string, key: string, value: string, options: LeadOptions): Request {
@@ -83,7 +85,27 @@ export class Request {
     if (misplaced) throw new TypeError(`a leadership has no option '${misplaced}'`);
     const request = new Request(prefix, key, { ...options, wait: Infinity, meta: value });
     request.options.push("STANDBY");
+    request.isLeadership = true;
     return request;
+  }
+
+  /**
+   * Whether the node renews the lock for a connection.
+   * `KEEPALIVE` with `MAXHOLD` would not do for a leadership: a connection that the leader has left can stay open, and then ends the lock.
+   */
+  get isBound(): boolean {
+    return this.isEphemeral || !this.isLeadership;
+  }
+
+  /** `leftMs` is what is left of the maximum hold time. */
+  toLeaseMs(leftMs: number): string {
+    return formatMs(Math.min(this.ttlMs, leftMs));
+  }
+
+  toLeaseOptions(leftMs: number): string[] {
+    if (!this.isBound) return ["TTL", this.toLeaseMs(leftMs)];
+    const limitMs = this.isLeadership ? Math.min(this.ttlMs, leftMs) : leftMs;
+    return ["TTL", formatMs(this.ttlMs), this.isEphemeral ? "EPHEMERAL" : "KEEPALIVE", ...(limitMs < Infinity ? ["MAXHOLD", formatMs(limitMs)] : [])];
   }
 
   /** Whether a hold of this request gives all that `other` asks for. */
@@ -96,6 +118,10 @@ export class Request {
     const distinct = [...new Map(this.keys.map((key) => [key.stored, key])).values()];
     return distinct.sort((one, other) => Buffer.compare(Buffer.from(one.stored), Buffer.from(other.stored)));
   }
+}
+
+function formatMs(ms: number): string {
+  return String(Math.min(Math.max(Math.ceil(ms), 1), Number.MAX_SAFE_INTEGER));
 }
 
 function toLockKey(prefix: string, given: string): LockKey {

@@ -2,18 +2,19 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Acquisition } from "./acquisition.js";
 import { adapt, type Adapter, type Argument, type Client } from "./clients.js";
 import { describe, fromClient, LockCancelledError, LockError, LockLostError, LockTimeoutError, showsData, withKey } from "./errors.js";
-import { DELAY_MAX_MS } from "./hold.js";
+import { type Commons, DELAY_MAX_MS } from "./hold.js";
 import { type Holder, type Leader, parseHolders } from "./holders.js";
+import { LocalQueues } from "./local-queues.js";
 import type { AcquiredLock, Block, Lock } from "./lock.js";
 import { adaptLogger, type Logger } from "./logger.js";
 import { type Caller, runBlock } from "./nesting.js";
-import { observeLeader } from "./observer.js";
+import { observeLeader, watchHolder } from "./observer.js";
 import { prefixKeys } from "./prefix.js";
 import { type Keys, type LeadOptions, type LockOptions, Request } from "./request.js";
-import { Session, type Sessions } from "./session.js";
+import { Session } from "./session.js";
 
 /** What all `Locks` of a client share. */
-interface Shared extends Sessions {
+interface Shared extends Commons {
   readonly adapter: Adapter;
 }
 
@@ -32,7 +33,7 @@ function findShared(client: Client): Shared {
   let shared = sharedByClient.get(client);
   if (!shared) {
     const adapter = adapt(client);
-    shared = { adapter, regular: new Session(adapter), ephemeral: new Session(adapter, true) };
+    shared = { adapter, regular: new Session(adapter), ephemeral: new Session(adapter, true), localQueues: new LocalQueues() };
     sharedByClient.set(client, shared);
   }
   return shared;
@@ -84,6 +85,7 @@ export class Scope {
     const request = Request.forCampaign(this.shared.adapter.keyPrefix, key, value, options);
     for (;;) {
       const term = await this.campaign(request);
+      const stopWatching = request.isBound ? undefined : watchHolder(this.shared.adapter, term.findHold(request.keys[0]));
       try {
         term.signal.throwIfAborted();
         const result = await work(this.createLock(term));
@@ -94,6 +96,7 @@ export class Scope {
         const isConsequence = error === term.loss || (error as Error | undefined)?.cause === term.loss;
         if (!isConsequence) this.logger.warn(`the work of a leader has failed after its leadership was lost: ${describe(error)}`);
       } finally {
+        stopWatching?.();
         await this.end(term);
       }
     }
@@ -121,12 +124,13 @@ export class Scope {
     this.closing.abort();
     this.shared.regular.close();
     this.shared.ephemeral.close();
+    const refusal = new LockCancelledError("the locks are closed");
     const waiting = [...this.acquisitions].filter((acquisition) => !acquisition.isHeld);
     for (const acquisition of this.acquisitions) {
       if (acquisition.isHeld) acquisition.lose("the locks are closed");
-      else acquisition.cancel(new LockCancelledError("the locks are closed"));
+      else acquisition.cancel(refusal);
     }
-    await Promise.all(waiting.map((acquisition) => acquisition.end()));
+    await Promise.all(waiting.map((acquisition) => acquisition.end(refusal)));
   }
 
   private async campaign(request: Request): Promise<Acquisition> {
@@ -153,14 +157,14 @@ export class Scope {
       await acquisition.start(origin);
       return acquisition;
     } catch (error) {
-      await this.end(acquisition);
+      await this.end(acquisition, error);
       throw error;
     }
   }
 
-  private async end(acquisition: Acquisition): Promise<void> {
+  private async end(acquisition: Acquisition, refusal?: unknown): Promise<void> {
     droppedReleases.unregister(acquisition);
-    await acquisition.end();
+    await acquisition.end(refusal);
     this.acquisitions.delete(acquisition);
   }
 
@@ -205,8 +209,8 @@ export class Scope {
       rest.length === 1 ? this.using(acquisition, key, {}, rest[0]) : this.using(acquisition, key, rest[0] ?? {}, rest[1]);
     const acquire = (key: Keys, options: LockOptions = {}) => this.acquire(acquisition, key, options);
     const tryAcquire = (key: Keys, options: LockOptions = {}) => acquire(key, { ...options, wait: options.wait ?? 0 }).catch(ignoreTimeout);
-    const { signal } = acquisition;
-    return { key: hold.key.stored, owner: hold.owner.name, fence: hold.fence, fences, signal, guard, using, acquire, tryAcquire };
+    const { signal, waitedMs: waited } = acquisition;
+    return { key: hold.key.stored, owner: hold.owner.name, fence: hold.fence, fences, waited, signal, guard, using, acquire, tryAcquire };
   }
 
   /** Takes the error of a guarded command. `WRONGTYPE` can be about the lock's key or the command's. */

@@ -19,6 +19,8 @@ export class Session {
   readonly #connections = new Set<Connection>();
   /** Wakes the holds that wait while it is busy, oldest first. */
   readonly #queue = new Set<() => void>();
+  /** A random start spreads processes over the nodes. */
+  #turn = Math.floor(Math.random() * 1000);
   #isolatesUntil = 0;
   #lastFailed: Connection | undefined;
   #holdCount = 0;
@@ -97,7 +99,7 @@ export class Session {
   #open(): Connection {
     const isReplacement = this.#lastFailed !== undefined || this.#connections.size > 0;
     const connection: Connection = new Connection(
-      (onEnd) => this.#adapter.createTransport(onEnd, isReplacement),
+      (onEnd) => this.#adapter.createTransport(onEnd, this.#turn++, isReplacement),
       () => {
         this.#connections.delete(connection);
         this.#lastFailed = connection.listeners.size > 0 ? connection : undefined;

@@ -70,12 +70,12 @@ function nameError({ name, message }) {
 }
 
 async function serveBlock(id, task, lock, endsAtLoss) {
-  const { fence, owner, signal, guard } = lock;
+  const { fence, owner, waited, signal, guard } = lock;
   signal.addEventListener("abort", () => {
     if (signal.reason.name === "LockLostError") emit(id, "lost");
     task.wake();
   });
-  emit(id, "held", { fence, owner });
+  emit(id, "held", { fence, owner, waited: waited / 1000 });
   for (;;) {
     task.controller.signal.throwIfAborted();
     if (endsAtLoss && signal.aborted) return;

@@ -62,7 +62,7 @@ class Threads:
         name = request["id"]
         try:
             with (through or self.locks).hold(request["key"], **request["options"]) as lock:
-                emit(name, "held", fence=lock.fence, owner=lock.owner)
+                emit(name, "held", fence=lock.fence, owner=lock.owner, waited=lock.waited)
                 self.spawn(lambda: lock.lost.wait() and emit(name, "lost"))
                 while (inner := inboxes[name].get())["op"] != "end":
                     if inner["op"] == "guard":
@@ -79,7 +79,7 @@ class Threads:
         name = request["id"]
 
         def work(lock):
-            emit(name, "held", fence=lock.fence, owner=lock.owner)
+            emit(name, "held", fence=lock.fence, owner=lock.owner, waited=lock.waited)
             self.spawn(lambda: lock.lost.wait() and inboxes[name].put({"op": "lost"}))
             while (inner := inboxes[name].get())["op"] == "guard":
                 self.guard(name, lock, inner["command"])
@@ -147,7 +147,7 @@ class Tasks:
         name = request["id"]
         try:
             async with (through or self.locks).hold(request["key"], **request["options"]) as lock:
-                emit(name, "held", fence=lock.fence, owner=lock.owner)
+                emit(name, "held", fence=lock.fence, owner=lock.owner, waited=lock.waited)
                 self.spawn(self.report_loss, name, lock)
                 while (inner := await inboxes[name].get())["op"] != "end":
                     if inner["op"] == "guard":
@@ -171,7 +171,7 @@ class Tasks:
             inboxes[name].put_nowait({"op": "lost"})
 
         async def work(lock):
-            emit(name, "held", fence=lock.fence, owner=lock.owner)
+            emit(name, "held", fence=lock.fence, owner=lock.owner, waited=lock.waited)
             self.spawn(end_at_loss, lock)
             while (inner := await inboxes[name].get())["op"] == "guard":
                 await self.guard(name, lock, inner["command"])

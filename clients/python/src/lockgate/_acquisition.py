@@ -63,6 +63,8 @@ class Acquisition:
         self._deadline = 0.0
         self._loss: tuple[Hold, str] | None = None
         self.was_granted = False
+        self.waited_s = 0.0
+        self._created_at = driver.now()
         self._is_ended = False
         self._unfinished_count = 0
         self._on_settled: Callback | None = None
@@ -135,6 +137,7 @@ class Acquisition:
         elif loss := self.find_loss():
             self._settle(loss)
         else:
+            self.waited_s = self.driver.now() - self._created_at
             self.is_held = self.was_granted = True
             for hold in self.holds:
                 hold.start_max_hold()

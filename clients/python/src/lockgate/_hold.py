@@ -10,15 +10,19 @@ from typing import Literal, NamedTuple, Protocol
 from ._connection import SILENCE_LIMIT_S, Connection, Outcome
 from ._driver import Callback, Timer, logger
 from ._errors import LockCancelledError, LockError, LockTimeoutError, UnavailableError, from_client, from_reply, shows_data
-from ._link import Link, Steps
+from ._holder_watch import HolderWatch
+from ._link import LeaseReply, Link, Steps
+from ._local_queues import LocalQueues
 from ._max_hold import MaxHold
 from ._owner import Owner
 from ._request import LockKey, Request
-from ._resp import Command
 from ._session import RETRY_S, Sessions
 
 # A loss is reported after this part of the lease. The rest is for clock drift, and for the work to stop.
 _TRUSTED_PART = 0.9
+# A lease is renewed after this part. No node renews a leadership, which has to outlast an outage of a third of its lease.
+_RENEWAL_PART = 1 / 3
+_LEADER_RENEWAL_PART = 1 / 5
 _RENEWAL_INTERVAL_MAX_S = 5
 # How long after its wait a call is still retried, so that a single try survives a stale connection.
 _RETRY_GRACE_S = 0.5
@@ -70,19 +74,24 @@ class Hold:
         self._deadline = deadline
         self._driver = sessions.home.driver
         self._now = self._driver.now
-        # The node renews the lock for the connection of this link.
+        self.started_at = self._now()
+        # The node renews a bound lock for the connection of this link.
         self._home = Link(sessions.home, self)
         # A renewal or release that hangs closes its connection, which must not cost other ephemeral locks theirs.
         self._regular = Link(sessions.regular, self) if request.is_ephemeral else self._home
         self._max_hold = MaxHold(request.max_hold_s, request.ttl_s)
-        # Only a renewal on the lock's own connection reports a lease that its maximum hold time has shortened.
-        self._renewals = self._home if self._max_hold.is_limited else self._regular
+        self._local_queues: LocalQueues[Hold] = sessions.regular.local_queues
         self._lease = Lease(0, 0)
         self.loss: str | None = None
         self._outcome: Outcome | None = None
         self._lost_outcome: Outcome | None = None
         self._has_unanswered_request = False
         self._late_copy_until = -math.inf
+        # The holds that have passed the lock to this one, or have tried to.
+        self._predecessors: list[Hold] = []
+        self._was_granted = False
+        self._needs_renewal = False
+        self._watch: HolderWatch | None = None
         self._steps = self._run()
         self._is_running = False
         self._is_woken = False
@@ -108,6 +117,9 @@ class Hold:
         if self.state == "held" and not self.loss:
             due = min(due, self._lease.time_at(_TRUSTED_PART), self._max_hold.lost_at)
         self._timer = self._driver.call_at(due, self.wake) if due < math.inf else None
+
+    def is_waiting(self) -> bool:
+        return self.state == "waiting"
 
     def join(self, observer: Observer) -> None:
         self._observers.append(observer)
@@ -159,6 +171,7 @@ class Hold:
         try:
             if (yield from self._acquire()):
                 self.state = "held"
+                self._was_granted = True
                 self._observers[0].on_grant()
                 yield from self._keep()
         except Exception as error:  # noqa: BLE001 - the caller must not wait for ever
@@ -166,7 +179,12 @@ class Hold:
                 self.lose(repr(error))
             self.state = "ended"
             self._observers[0].on_refusal(self, from_client(error))
-        if self.fence or self._has_unanswered_request:
+        if self._watch:
+            self._watch.close()
+        # A transfer must not arrive after the release.
+        while not all(hold.is_finished for hold in self._predecessors):
+            yield math.inf
+        if (self.fence or self._is_fence_in_doubt()) and not (yield from self._pass_on()):
             yield from self._release()
         if self._has_unanswered_request:
             self.owner.retired_keys.add(self.key.stored)
@@ -175,6 +193,7 @@ class Hold:
         if self._regular is not self._home:
             self._regular.close()
         self.is_finished = True
+        self._predecessors.clear()
         for observer in self._observers:
             observer.on_finish()
         callbacks, self.on_finished = self.on_finished, []
@@ -217,9 +236,11 @@ class Hold:
         wait_ms = math.ceil(min(self._deadline - sent_at, _WAIT_MAX_S) * 1000)
         wait = (b"WAIT", b"%d" % wait_ms, b"ASYNC") if wait_ms > 0 else ()
         self._outcome = self._lost_outcome = None
-        max_hold = self._max_hold.to_option(sent_at)
+        lease = self.request.to_lease_options(self._max_hold.time_left_s(sent_at))
+        reply = None
         try:
-            fence, lease_ms = yield from self._home.call_for_lease((b"LOCK.ACQUIRE", *self.name, *self.request.options, *max_hold, *wait))
+            reply = yield from self._home.call_for_lease((b"LOCK.ACQUIRE", *self.name, *lease, *self.request.options, *wait))
+            fence, lease_ms = reply
             if fence is None:
                 return False
             if fence:
@@ -232,13 +253,18 @@ class Hold:
                 return True
             # The lease may be nearly over, so work starts only on a new one.
             return (yield from self._renew(self._home)) or (yield from self._ask(connection))
-        except UnavailableError:
+        except UnavailableError as error:
             self._has_unanswered_request = True
-            self._late_copy_until = self._now() + _LATE_COPY_S
+            if reply is None and error.code is None:
+                self._late_copy_until = self._now() + _LATE_COPY_S
             raise
 
     def _await_grant(self, connection: Connection, sent_at: float) -> Steps[bool]:
-        outcome = yield from self._await_outcome(connection)
+        self._local_queues.join(self.key.stored, self)
+        try:
+            outcome = yield from self._await_outcome(connection)
+        finally:
+            self._local_queues.leave(self.key.stored, self)
         if outcome.event == b"failed":
             raise from_reply(outcome.reason)
         is_cancelled = outcome.event == b"cancelled" and self._now() >= self._late_copy_until
@@ -265,22 +291,26 @@ class Hold:
         return self._outcome
 
     def _keep(self) -> Steps[None]:
-        """Renews the lease until the hold ends. The node does that too, but only a reply tells this process that the lock is still held."""
+        """Renews the lease until the hold ends. The node does that too for a bound lock, but only a reply tells this process that it is still held."""
         yield self._now() + _WATCH_DELAY_S
+        if not self.request.is_bound and self._is("held"):
+            self._watch = HolderWatch(self._driver, self._home.session.client, self.key.stored, self.fence, self._renew_at_once)
+        renewal_part = _LEADER_RENEWAL_PART if self.request.is_leadership else _RENEWAL_PART
         has_failed = False
         while self._is("held"):
             connection = self._home.connection
             assert connection
             self._look_for_end(connection)
-            due = min(self._lease.time_at(1 / 3), self._lease.start + _RENEWAL_INTERVAL_MAX_S)
+            due = min(self._lease.time_at(renewal_part), self._lease.start + _RENEWAL_INTERVAL_MAX_S)
             if not self._is("held"):
                 break
-            if self.loss or (self._now() < due and not connection.failure and not has_failed):
+            if self.loss or not (self._now() >= due or self._needs_renewal or connection.failure or has_failed):
                 yield min(self._max_hold.ends_at if self.loss else due, self._now() + _ORPHAN_CHECK_INTERVAL_S)
                 continue
+            self._needs_renewal = False
             try:
                 yield from self._connect_for_renewal()
-                if self._is("held") and not (yield from self._renew(self._renewals)):
+                if self._is("held") and not (yield from self._renew(self._regular)):
                     self.lose("it has expired or was taken away")
                 has_failed = False
             except LockError as error:
@@ -289,14 +319,17 @@ class Hold:
                 has_failed = True
                 yield self._now() + RETRY_S
 
+    def _renew_at_once(self) -> None:
+        self._needs_renewal = True
+        self.wake()
+
     def _connect_for_renewal(self) -> Steps[None]:
-        if self._renewals is self._regular:
-            earlier = self._home.connection
-            try:
-                yield from self._regular.connect(is_renewal=True)
-            finally:
-                if self._home.connection is not earlier:
-                    self._max_hold.leave_connection()
+        earlier = self._home.connection
+        try:
+            yield from self._regular.connect(is_renewal=True)
+        finally:
+            if self.request.is_bound and self._home.connection is not earlier:
+                self._max_hold.leave_connection()
 
     def _look_for_end(self, connection: Connection) -> None:
         if connection.is_ready:
@@ -310,31 +343,56 @@ class Hold:
             self.state = "ended"
 
     def _renew(self, link: Link) -> Steps[bool]:
-        """Starts a new lease, and binds a lock that is not ephemeral to the link's connection. Returns whether the lock is still held."""
+        """Starts a new lease, and moves a bound lock that is not ephemeral to the link's connection. Returns whether the lock is still held."""
         sent_at = self._now()
-        ttl_ms, fence = self.request.ttl_ms, b"%d" % self.fence
-        renewal: Command = (b"LOCK.EXTEND", *self.name, ttl_ms, b"FENCE", fence)
-        if self._renewals is self._home:
-            renewal = (b"LOCK.ACQUIRE", *self.name, b"TTL", ttl_ms, b"FENCE", fence, self.request.binding, *self._max_hold.to_option(sent_at))
-        try:
-            is_held, lease_ms = yield from link.call_for_lease(renewal, may_abandon=self._is("held") and link is self._regular)
-        except LockError as error:
-            if shows_data(error):
-                return False
-            raise
+        is_held, lease_ms = yield from self._send_renewal(link)
+        if is_held and link is not self._home and (self._max_hold.is_limited or self.request.is_leadership):
+            # The node's limit is moved and reported only on the lock's own connection. That is safe to use now that the upstream has answered.
+            return (yield from self._renew(self._home))
         if is_held:
             self._start_lease(sent_at, lease_ms)
         return bool(is_held)
+
+    def _send_renewal(self, link: Link) -> Steps[LeaseReply]:
+        left_s = self._max_hold.time_left_s(self._now())
+        if link is self._home and self.request.is_bound:
+            renewal = (b"LOCK.ACQUIRE", *self.name, *self.request.to_lease_options(left_s))
+        else:
+            renewal = (b"LOCK.EXTEND", *self.name, self.request.to_lease_ms(left_s))
+        try:
+            return (yield from link.call_for_lease((*renewal, b"FENCE", b"%d" % self.fence), may_abandon=self._is("held") and link is self._regular))
+        except LockError as error:
+            if shows_data(error):
+                return LeaseReply(None)
+            raise
 
     def _start_lease(self, start: float, lease_ms: int) -> None:
         self._lease = Lease(start, lease_ms / 1000)
         self._max_hold.confirm(start)
 
+    def _is_fence_in_doubt(self) -> bool:
+        """Whether the owner may hold the lock under a fence that no reply has told."""
+        return self._has_unanswered_request or bool(self._predecessors)
+
+    def _pass_on(self) -> Steps[bool]:
+        """Gives a grant that nobody has used to a later call, if the lock is overloaded. Returns whether that has ended the hold."""
+        if self._was_granted or not self.fence or self._has_unanswered_request:
+            return False
+        heir = self._local_queues.choose_heir(self.key.stored, self, self._now())
+        if not heir:
+            return False
+        heir._predecessors.append(self)
+        self.on_finished.append(heir.wake)
+        try:
+            yield from self._regular.connect()
+            return bool((yield from self._regular.call((b"LOCK.TRANSFER", *self.name, heir.owner.name, b"FENCE", b"%d" % self.fence))))
+        except LockError:
+            return False
+
     def _release(self) -> Steps[None]:
         """Retries for one lease, after which the lock has expired unless a node renews it."""
         give_up_at = self._now() + self.request.ttl_s
-        # An unanswered request may have got another fence.
-        fence = () if self._has_unanswered_request else (b"FENCE", b"%d" % self.fence)
+        fence = () if self._is_fence_in_doubt() else (b"FENCE", b"%d" % self.fence)
         was_held, own_connection, sent_count = self._lease.length_s > 0, self._home.connection, 0
         while True:
             try:
@@ -348,12 +406,12 @@ class Hold:
                     self.lose("it was no longer held at its release")
                     return
                 # Giving up closes the connection, and an outage is no reason to cost its other ephemeral locks.
-                is_bound = self.request.is_ephemeral and own_connection is not None and not own_connection.failure
-                if not isinstance(error, UnavailableError) or (self._now() > give_up_at and not is_bound):
+                is_connected = self.request.is_ephemeral and own_connection is not None and not own_connection.failure
+                if not isinstance(error, UnavailableError) or (self._now() > give_up_at and not is_connected):
                     if self.fence:
                         logger.warning("the lock %s could not be released, and is left to expire: %s", self.key, error)
                     # The node must not go on renewing the lock. The other holds move to a new connection.
-                    if is_bound or not self.request.is_ephemeral:
+                    if self.request.is_bound and (is_connected or not self.request.is_ephemeral):
                         self._home.session.disconnect()
                     self._has_unanswered_request = True
                     return

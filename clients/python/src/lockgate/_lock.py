@@ -17,6 +17,7 @@ from ._driver import Callback, Driver
 from ._errors import LockLostError, LockTimeoutError, UnavailableError, shows_data
 from ._request import Argument, Keys, LockOptions, Request
 from ._thread_driver import ThreadDriver
+from ._tracing import Trace
 
 
 class _Attribute[T]:
@@ -73,6 +74,7 @@ class _BaseLock:
         self._acquisition = Acquisition(driver, scope, request, block or self, 0 if block else request.ttl_s)
         self._acquisition.thread = threading.get_ident()
         self._parent = parent
+        self._trace: Trace | None = None
 
     @_Attribute
     def key(self) -> bytes:
@@ -92,6 +94,11 @@ class _BaseLock:
     def fences(self) -> list[int]:
         """The fence of each key, in the order of the call."""
         return [self._acquisition.find_hold(key.stored).fence for key in self._acquisition.request.keys]
+
+    @_Attribute
+    def waited(self) -> float:
+        """The seconds from the call until the grant."""
+        return self._acquisition.waited_s
 
     def _prepare_start(self) -> Callable[[Callback], None]:
         acquisition = self._acquisition
@@ -116,10 +123,11 @@ class _BaseLock:
     async def _acquire_async(self) -> None:
         acquisition = self._acquisition
         await self._check_database_async()
+        self._trace = Trace.start(acquisition.request)
         try:
             await _nesting.wait_until_linked()
             await _loop_driver.run(acquisition.driver, self._prepare_start())
-            self._raise_refusal()
+            self._finish_wait()
         except BaseException as error:
             await self._end_async(error)
             raise
@@ -127,17 +135,28 @@ class _BaseLock:
     async def _end_async(self, error: BaseException | None) -> None:
         acquisition = self._acquisition
         acquisition.is_leaving = True
-        # A coroutine that is being closed cannot wait.
-        if isinstance(error, GeneratorExit):
-            acquisition.post_end()
-        else:
-            await _loop_driver.run(acquisition.driver, acquisition.end, RELEASE_PATIENCE_S)
+        try:
+            # A coroutine that is being closed cannot wait.
+            if isinstance(error, GeneratorExit):
+                acquisition.post_end()
+            else:
+                await _loop_driver.run(acquisition.driver, acquisition.end, RELEASE_PATIENCE_S)
+        finally:
+            self._end_trace(error)
 
-    def _raise_refusal(self) -> None:
+    def _end_trace(self, error: BaseException | None) -> None:
+        trace, self._trace = self._trace, None
+        if trace:
+            trace.end(self._acquisition.find_loss() if trace.is_holding else error)
+
+    def _finish_wait(self) -> None:
+        """Raises unless the lock was granted."""
         if self._acquisition.error:
             raise self._acquisition.error
         if not self._acquisition.was_granted:
             raise UnavailableError("no lock can be taken while the interpreter shuts down, or by the thread that renews locks")
+        if self._trace:
+            self._trace.start_hold(self.fence)
 
     def _raise_loss(self, error: BaseException | None = None) -> None:
         """A loss replaces the block's error, which often is only its consequence."""
@@ -219,9 +238,10 @@ class Lock(_BaseLock):
 
     def _acquire(self) -> None:
         self._check_database()
+        self._trace = Trace.start(self._acquisition.request)
         try:
             self._thread_driver().run(self._prepare_start())
-            self._raise_refusal()
+            self._finish_wait()
         except BaseException as error:
             self._end(error)
             raise
@@ -233,6 +253,7 @@ class Lock(_BaseLock):
             self._acquisition.post_end()
         else:
             self._thread_driver().run(self._acquisition.end, RELEASE_PATIENCE_S)
+        self._end_trace(error)
 
     def _thread_driver(self) -> ThreadDriver:
         driver = self._acquisition.driver

@@ -2,11 +2,8 @@
 
 import math
 
-from ._resp import Command
-
 # After the loss is reported, the work gets this part of its `ttl` to stop, as after any other loss.
 _GRACE_PART = 0.1
-_TIME_MAX_MS = 2**53 - 1
 
 
 class MaxHold:
@@ -26,9 +23,8 @@ class MaxHold:
     def start(self, now: float) -> None:
         self.ends_at = self._end_as_of(now)
 
-    def to_option(self, now: float) -> Command:
-        left_ms = min(max((self._end_as_of(now) - now) * 1000, 1), _TIME_MAX_MS)
-        return (b"MAXHOLD", b"%d" % math.ceil(left_ms)) if self.is_limited else ()
+    def time_left_s(self, now: float) -> float:
+        return self._end_as_of(now) - now
 
     def confirm(self, lease_start: float) -> None:
         self._node_ends_at = self._end_as_of(lease_start)

@@ -1,22 +1,9 @@
 """Owner names, and when nested locks share one."""
 
-import functools
-import itertools
 import os
-import secrets
 import socket
 
-_numbers = itertools.count(1)
-
-
-@functools.lru_cache(maxsize=1)
-def _name_process(pid: int) -> bytes:
-    return f"{socket.gethostname()}:{pid}:{secrets.token_urlsafe(9)}".encode()
-
-
-def _forget_process_name() -> None:
-    """A child can have its parent's process ID in a namespace of its own."""
-    _name_process.cache_clear()
+_RANDOM_BYTES = 10
 
 
 class Owner:
@@ -27,7 +14,8 @@ class Owner:
     """
 
     def __init__(self, program_name: str) -> None:
-        self.name = b"%b:%d" % (_name_process(os.getpid()), next(_numbers))
+        # Nothing of it is kept for the next owner, because a fork or a memory snapshot would copy that.
+        self.name = f"{socket.gethostname()}:{os.getpid()}:{os.urandom(_RANDOM_BYTES).hex()}".encode()
         if program_name:
             self.name = b"%b:%b" % (program_name.encode(), self.name)
         self.keys: list[bytes] = []
@@ -39,7 +27,3 @@ class Owner:
 
     def can_nest(self, outer_key: bytes, key: bytes) -> bool:
         return self.keys[-1:] == [outer_key] and self.can_take(key)
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_process_name)

@@ -4,17 +4,20 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Self, TypedDict, cast
 
+from ._resp import Command
+
 type Argument = str | bytes | int | float
 type Key = str | bytes
 type Keys = Key | Sequence[Key]
 
 _DEFAULT_WAIT_S = 30
 _DEFAULT_TTL_S = 30
+_TIME_MAX_MS = 2**53 - 1
 
 
 class LeadOptions(TypedDict, total=False):
     ttl: float
-    """The lease in seconds, 30 by default. It is renewed while the lock is held, and bounds how long a crashed holder keeps it."""
+    """The lease in seconds, 30 by default. It is renewed while the lock is held, and bounds how long a crashed holder or a suspended leader keeps it."""
     max_hold: float
     """The longest time in seconds for which the lock is held. It then counts as lost, and ends a tenth of `ttl` later, even if this process hangs."""
     priority: Literal["low", "normal", "high", "critical", 0, 1, 2, 3] | None
@@ -63,12 +66,13 @@ class Request:
         if not isinstance(self.max_hold_s, (int, float)) or not self.max_hold_s > 0:
             raise ValueError("max_hold must be a positive number of seconds")
         self.mode = (bool(options.get("shared")), options.get("limit"), options.get("permits") or 1)
-        self.ttl_ms = b"%d" % math.ceil(self.ttl_s * 1000)
+        self.priority = options.get("priority")
         self.is_exclusive = not options.get("shared") and options.get("limit") is None
         self.is_ephemeral = bool(options.get("ephemeral"))
-        self.binding = b"EPHEMERAL" if self.is_ephemeral else b"KEEPALIVE"
-        # These are the options of LOCK.ACQUIRE, except for the wait and the maximum hold time. The server checks their values.
-        self.options = [b"TTL", self.ttl_ms, self.binding]
+        # A leadership lasts only while this process renews it.
+        self.is_leadership = False
+        # These are the options of LOCK.ACQUIRE, except for the wait and the lease. The server checks their values.
+        self.options: list[bytes] = []
         for name in ("priority", "limit", "permits", "meta"):
             if (value := options.get(name)) is not None:
                 self.options += [name.upper().encode(), value if isinstance(value, bytes) else str(value).encode()]
@@ -82,11 +86,35 @@ class Request:
             raise TypeError("the value of a leader is a str, such as its address")
         request = cls([key], LockOptions(wait=math.inf, meta=value) | cast("LockOptions", options), to_stored)
         request.options.append(b"STANDBY")
+        request.is_leadership = True
         return request
+
+    @property
+    def is_bound(self) -> bool:
+        """Whether the node renews the lock for a connection.
+
+        `KEEPALIVE` with `MAXHOLD` would not do for a leadership: a connection that the leader has left can stay open, and then ends the lock.
+        """
+        return self.is_ephemeral or not self.is_leadership
+
+    def to_lease_ms(self, left_s: float) -> bytes:
+        """`left_s` is what is left of the maximum hold time."""
+        return _to_ms(min(self.ttl_s, left_s))
+
+    def to_lease_options(self, left_s: float) -> Command:
+        if not self.is_bound:
+            return (b"TTL", self.to_lease_ms(left_s))
+        limit_s = min(self.ttl_s, left_s) if self.is_leadership else left_s
+        limit = (b"MAXHOLD", _to_ms(limit_s)) if limit_s < math.inf else ()
+        return (b"TTL", _to_ms(self.ttl_s), b"EPHEMERAL" if self.is_ephemeral else b"KEEPALIVE", *limit)
 
     def covers(self, other: Request) -> bool:
         """Whether a hold of this request gives all that `other` asks for."""
         return self.is_exclusive or self.mode == other.mode
+
+
+def _to_ms(time_s: float) -> bytes:
+    return b"%d" % math.ceil(min(max(time_s * 1000, 1), _TIME_MAX_MS))
 
 
 def _check_names(options: Mapping[str, object], names: frozenset[str], subject: str) -> None:

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from ._connection import Connection, Listener
 from ._driver import Driver, logger
+from ._local_queues import LocalQueues
 
 # The pause between attempts to connect, or to repeat a command that could not be served.
 RETRY_S = 0.1
@@ -30,7 +31,7 @@ class Session:
 
     def __init__(self, driver: Driver, client: Any, key: tuple[int, bool]) -> None:
         self.driver = driver
-        self._client = client
+        self.client = client
         self._key = key
         _, self.is_ephemeral = key
         # Starting from the process ID spreads processes over the nodes.
@@ -38,6 +39,7 @@ class Session:
         self._connections: list[Connection] = []
         # The holds that wait while it is busy, oldest first.
         self.queue: dict[Listener, None] = {}
+        self.local_queues: LocalQueues[Any] = LocalQueues()
         self._isolates_until = 0.0
         self._last_failed: Connection | None = None
         self._is_interrupted = False
@@ -67,7 +69,7 @@ class Session:
             return min(flowing or self._connections, key=Connection.count_load)
         if self._last_failed and now < self._last_failed.opened_at + RETRY_S:
             return self._last_failed
-        self._connections.append(Connection(self.driver, self, self._client, next(self._turns)))
+        self._connections.append(Connection(self.driver, self, self.client, next(self._turns)))
         return self._connections[-1]
 
     def cut(self, connection: Connection) -> None:
