@@ -36,6 +36,11 @@ mod behaviour {
     }
 
     #[test]
+    fn a_leader_is_replaced_if_it_is_suspended_or_cut_off_and_not_while_it_is_healthy() {
+        check(&["leaders"]);
+    }
+
+    #[test]
     fn a_capped_lease_is_renewed_or_its_loss_is_reported_before_it_ends() {
         check(&["capped_lease"]);
     }

@@ -15,9 +15,11 @@ from packages.driver import PYTHON_LIBRARIES, Driver
 from packages.election import PROGRAM_NAME, Election
 from packages.faults import Faults
 from packages.holders import Holders
+from packages.leaders import Leaders
 from packages.nesting import Nesting
 from packages.servers import Node
 from packages.upstreams import UPSTREAMS, Quorum
+from servers.relay import Relay
 from servers.topologies import Cluster, OneServer, WithSentinel
 from servers.wait import eventually
 
@@ -73,6 +75,12 @@ class Scenarios:
         eventually("the nodes know each other", lambda: all(len(node.call("LOCK.NODES")) == len(nodes) for node in nodes))
         client = {"other_port": nodes[1].port, "mode": "sentinel", "name": PROGRAM_NAME, **production.APP}
         run_steps(Election([self.start_driver(library, nodes[0].port, **client) for library in self.options.libraries], nodes, topology))
+
+    def leaders(self):
+        topology = OneServer(self.cleanup)
+        node = self.start_node(topology.url(), PATIENT_NODE.format("a"))
+        relay = Relay(self.cleanup, node.port)
+        run_steps(Leaders([self.start_driver(library, relay.port) for library in self.options.libraries], relay, node, topology))
 
     def capped_lease(self):
         topologies = [OneServer(self.cleanup) for _ in range(2)]

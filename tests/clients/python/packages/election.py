@@ -63,6 +63,10 @@ class Election:
     def _count(self, statistic: str) -> int:
         return sum(node.call("LOCK.STATS")[statistic] for node in self.nodes)
 
+    def _await_renewals(self, node: Node) -> None:
+        expiries = {contest.key: node.call("PEXPIRETIME", contest.key) for contest in self.contests}
+        eventually("the leaders renew their leases", lambda: all(node.call("PEXPIRETIME", key) > expiry for key, expiry in expiries.items()))
+
     def the_first_candidate_leads_and_the_second_counts_as_no_waiter(self) -> None:
         for contest in self.contests:
             expect_equal(f"the first leader of {contest.key}", [contest.take_leader("observer"), contest.ask_for_leader()], [NO_LEADER] * 2)
@@ -86,7 +90,7 @@ class Election:
         for node in self.nodes:
             eventually("the node grants on the new master", lambda node=node: node.call("LOCK.ACQUIRE", "lock:probe", "test"))
         self.node.terminate()
-        eventually("the other node renews the leaders' locks", lambda: self.nodes[1].call("LOCK.STATS")["bound_locks"] == len(self.contests))
+        self._await_renewals(self.nodes[1])
         self.node.start()
         for contest in self.contests:
             self.node.await_waiters(contest.key, 1)
