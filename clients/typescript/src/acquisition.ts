@@ -19,6 +19,7 @@ export class Acquisition implements Observer {
   readonly #commons: Commons;
   readonly #logger: Logger;
   readonly #name: string;
+  readonly #startedAt = performance.now();
   readonly #trace: Trace | undefined;
   /** Keeps the process alive, which no socket or timer of a hold does. */
   readonly #keepAlive = setInterval(() => undefined, DELAY_MAX_MS);
@@ -50,8 +51,7 @@ export class Acquisition implements Observer {
 
   /** Resolves when work can start. `end` has to follow in any case. `origin` is the lock through which the call was made, if there is one. */
   async start(origin: Caller | Acquisition | undefined): Promise<void> {
-    const startedAt = performance.now();
-    const deadline = startedAt + this.request.waitMs;
+    const deadline = this.#startedAt + this.request.waitMs;
     const caller = origin instanceof Acquisition ? undefined : origin;
     let givenOwner: Owner | undefined;
     if (origin instanceof Acquisition) {
@@ -77,7 +77,7 @@ export class Acquisition implements Observer {
     if (this.#cancellation) throw withKey(this.#cancellation.reason, this.request.keys[0].given);
     this.signal.throwIfAborted();
     this.isHeld = true;
-    this.waitedMs = performance.now() - startedAt;
+    this.waitedMs = performance.now() - this.#startedAt;
     for (const hold of this.holds) hold.startMaxHold();
     this.#trace?.startHold(this.findHold(this.request.keys[0]).fence);
   }
@@ -127,6 +127,11 @@ export class Acquisition implements Observer {
   /** Tells only this call, and no other that has entered its keys. */
   lose(reason: string): void {
     if (!this.loss) this.onLoss(reportLoss(this.request.keys[0], reason, this.#logger));
+  }
+
+  /** Whether the call's signal was aborted after it had spent most of its time waiting. */
+  wasCutShort(): boolean {
+    return Boolean(this.request.signal?.aborted) && performance.now() - this.#startedAt < 2 * this.waitedMs;
   }
 
   onLoss(loss: LockLostError): void {

@@ -41,6 +41,7 @@ export interface HoldSettings {
 /** A call that has the hold. */
 export interface Observer {
   onLoss(loss: LockLostError): void;
+  wasCutShort(): boolean;
 }
 
 export function reportLoss(key: LockKey, reason: string, logger?: Logger): LockLostError {
@@ -84,6 +85,7 @@ export class Hold implements Listener {
   #lateCopyUntil = -Infinity;
   /** The end of each hold that has passed the lock to this one, or has tried to. */
   readonly #predecessors: Promise<void>[] = [];
+  #hasMissedTurn = false;
   #needsRenewal = false;
   /** The lease has begun no earlier than this. */
   #leaseStart = 0;
@@ -110,6 +112,7 @@ export class Hold implements Listener {
   cancel(reason: unknown): void {
     if (this.state !== "waiting") return;
     this.state = "ended";
+    this.#hasMissedTurn = true;
     this.#grant.reject(reason);
     this.#wake?.();
   }
@@ -140,6 +143,7 @@ export class Hold implements Listener {
       this.#observers.delete(observer);
       return;
     }
+    this.#hasMissedTurn ||= observer.wasCutShort();
     this.state = "ended";
     clearTimeout(this.#lossTimer);
     this.#wake?.();
@@ -379,9 +383,10 @@ export class Hold implements Listener {
     return this.#hasUnansweredRequest || this.#predecessors.length > 0;
   }
 
-  /** The later call that gets a grant which nobody has used, if the lock is overloaded. */
+  /** The later call that gets a grant which came too late, if the lock is overloaded. */
   #chooseHeir(): Hold | undefined {
-    if (this.#wasGranted || this.fence === 0 || this.#hasUnansweredRequest) return undefined;
+    // An heir passes nothing on, or the lock might never return to the queue.
+    if (!this.#hasMissedTurn || this.fence === 0 || this.#hasUnansweredRequest || this.#predecessors.length > 0) return undefined;
     return this.#settings.commons.localQueues.chooseHeir(this.key.stored, this, performance.now());
   }
 

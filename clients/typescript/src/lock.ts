@@ -16,11 +16,14 @@ interface Additions {
   readonly tryAcquire?: (key: Keys, options?: LockOptions) => Promise<AcquiredLock | null>;
 }
 
+/** It mentions `void`, and has no values. The compiler would turn `number & void` into `never` too early. */
+type NoValue = { kind: 1 } & { kind: 2 } & void;
+
 /**
  * Every real lock has these members, but a program's fake of `Lock` may leave them out. They are therefore optional, and yet read without
  * `undefined`: a mapped type keeps a member optional, and adds no `undefined` to a type that mentions `void`.
  */
-type Present = { [Name in keyof Additions]: NonNullable<Additions[Name]> | (NonNullable<Additions[Name]> & void) };
+type Present = { [Name in keyof Additions]: NonNullable<Additions[Name]> | NoValue };
 
 /** What a block gets. With several keys, `key`, `owner`, `fence` and `guard` are those of the first that the call has named. */
 export interface Lock extends Present {

@@ -1,23 +1,25 @@
-import { randomBytes } from "node:crypto";
-import { closeSync, openSync, readSync } from "node:fs";
+import { randomFillSync } from "node:crypto";
+import { openSync, readSync } from "node:fs";
 import { hostname } from "node:os";
+import { startupSnapshot } from "node:v8";
 
 const RANDOM_BYTES = 10;
 
+/** The descriptor of the kernel's generator, or null if that cannot be used. */
+let randomFile: number | null | undefined;
+
 /** `node:crypto` keeps its generator in the process's memory, which a snapshot of the machine copies. So it only stands in for the kernel's. */
 function drawRandomPart(): string {
+  const bytes = Buffer.alloc(RANDOM_BYTES);
   try {
-    const bytes = Buffer.alloc(RANDOM_BYTES);
-    const file = openSync("/dev/urandom", "r");
-    try {
-      if (readSync(file, bytes) === RANDOM_BYTES) return bytes.toString("hex");
-    } finally {
-      closeSync(file);
-    }
+    // A start-up snapshot keeps no descriptor open.
+    if (randomFile === undefined && !startupSnapshot.isBuildingSnapshot()) randomFile = openSync("/dev/urandom", "r");
+    if (typeof randomFile === "number" && readSync(randomFile, bytes) === RANDOM_BYTES) return bytes.toString("hex");
   } catch {
     // Windows has no such file, and a sandbox can forbid it.
+    randomFile = null;
   }
-  return randomBytes(RANDOM_BYTES).toString("hex");
+  return randomFillSync(bytes).toString("hex");
 }
 
 /**

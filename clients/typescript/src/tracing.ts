@@ -50,7 +50,7 @@ export class Trace {
   end(error: unknown): void {
     const isMissedTry = this.#request.waitMs === 0 && error instanceof LockTimeoutError;
     if (error !== undefined && !isMissedTry) {
-      this.#span?.setAttribute("error.type", (error as Partial<Error> | null)?.name ?? "_OTHER");
+      this.#span?.setAttribute("error.type", error instanceof Error ? error.name : "_OTHER");
       this.#span?.setStatus({ code: STATUS_ERROR, message: describe(error) });
     }
     this.#span?.end();

@@ -156,7 +156,7 @@ class Scenarios:
         outages.check_killed_holders([self.start_driver(library, node.port) for library in self.options.libraries], node)
 
     def python_programs(self):
-        programs.check_python(self.options.projects / "python/bin/python", self.start_node(OneServer(self.cleanup).url()))
+        programs.check_python(self.options.projects, self.start_node(OneServer(self.cleanup).url()))
 
     def gevent(self):
         programs.check_gunicorn(self.cleanup, self.options.projects, self.start_node(OneServer(self.cleanup).url()))

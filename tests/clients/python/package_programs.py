@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 import typing
+import unittest.mock
 import warnings
 
 import lockgate
@@ -626,6 +627,49 @@ def decorate_every_kind_of_function():
     assert list(decorate(hide(rows))()) == [True]
     asyncio.run(main())
     await_free("decorated")
+
+
+@check
+def draw_each_owner_from_the_system():
+    """A copy of the process would repeat whatever it keeps between two calls."""
+    with unittest.mock.patch("os.urandom", wraps=os.urandom) as urandom:
+        for count in (1, 2):
+            with locks.hold(["drawn:a", "drawn:b"]) as lock, lock.hold("drawn:c") as inner:
+                assert inner.owner == lock.owner and urandom.call_count == count
+
+
+@check
+def pass_on_the_turns_of_calls_that_give_up():
+    """Calls arrive far faster than the lock serves them, until enough turns were passed on."""
+    fences = [0]
+
+    async def work(async_locks):
+        async with async_locks.hold("overloaded", ttl=600, wait=TIMEOUT_S) as lock:
+            assert lock.fence > fences[-1]
+            fences.append(lock.fence)
+            await asyncio.sleep(0.05)
+            assert lock.fence == fences[-1]
+
+    async def give_up(async_locks):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0.3):
+                await work(async_locks)
+
+    async def count_passed_turns(async_client):
+        return str(await async_client.execute_command("LOCK.HISTORY", "overloaded", "COUNT", 10_000)).count("transferred")
+
+    async def main():
+        async with redis.asyncio.Redis(port=PORT, socket_timeout=TIMEOUT_S) as async_client:
+            async_locks = AsyncLocks(async_client)
+            async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as calls:
+                while await count_passed_turns(async_client) < 5:
+                    for _ in range(50):
+                        calls.create_task(give_up(async_locks))
+                        await asyncio.sleep(0.01)
+            # A turn that was passed to a call which had left would keep the lock for its lease.
+            await work(async_locks)
+
+    asyncio.run(main())
 
 
 @check

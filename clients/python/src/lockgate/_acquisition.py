@@ -44,6 +44,7 @@ class Acquisition:
         self.is_held = False
         # Set by the holder before it posts the end.
         self.is_leaving = False
+        self.is_cancelled = False
         self.error: LockError | None = None
         self.loss_listeners: list[Callback] = []
         # The thread that has asked for the lock.
@@ -129,6 +130,10 @@ class Acquisition:
         error = LockLostError(f"the lock {hold.key} is lost: {reason}")
         error.key = hold.key.given
         return error
+
+    def was_cut_short(self) -> bool:
+        """Whether the holder was cancelled after it had spent most of its time waiting."""
+        return self.is_cancelled and self.driver.now() - self._created_at < 2 * self.waited_s
 
     def on_grant(self) -> None:
         if len(self.holds) < len(self._keys):

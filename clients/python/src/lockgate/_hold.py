@@ -56,6 +56,8 @@ class Observer(Protocol):
 
     def end_if_orphaned(self) -> None: ...
 
+    def was_cut_short(self) -> bool: ...
+
 
 class Hold:
     """Only `check_lease` and `lose` may be called from outside of the driver."""
@@ -89,7 +91,7 @@ class Hold:
         self._late_copy_until = -math.inf
         # The holds that have passed the lock to this one, or have tried to.
         self._predecessors: list[Hold] = []
-        self._was_granted = False
+        self._has_missed_turn = False
         self._needs_renewal = False
         self._watch: HolderWatch | None = None
         self._steps = self._run()
@@ -141,6 +143,7 @@ class Hold:
             self._observers.remove(observer)
             observer.on_finish()
         else:
+            self._has_missed_turn = self.state == "waiting" or observer.was_cut_short()
             self.state = "ended"
             self.wake()
 
@@ -171,7 +174,6 @@ class Hold:
         try:
             if (yield from self._acquire()):
                 self.state = "held"
-                self._was_granted = True
                 self._observers[0].on_grant()
                 yield from self._keep()
         except Exception as error:  # noqa: BLE001 - the caller must not wait for ever
@@ -375,8 +377,9 @@ class Hold:
         return self._has_unanswered_request or bool(self._predecessors)
 
     def _pass_on(self) -> Steps[bool]:
-        """Gives a grant that nobody has used to a later call, if the lock is overloaded. Returns whether that has ended the hold."""
-        if self._was_granted or not self.fence or self._has_unanswered_request:
+        """Gives a grant that came too late to a later call, if the lock is overloaded. Returns whether that has ended the hold."""
+        # An heir passes nothing on, or the lock might never return to the queue.
+        if not self._has_missed_turn or not self.fence or self._has_unanswered_request or self._predecessors:
             return False
         heir = self._local_queues.choose_heir(self.key.stored, self, self._now())
         if not heir:

@@ -1,7 +1,7 @@
 """Keeps a lock in use while its callers give up faster than it serves them.
 
 The head of such a queue has always just given up, and its `LOCK.CANCEL` is still on its way. It is granted the lock and releases it, and by then
-the same is true of the next. So a call that gets a turn which it no longer wants passes that turn to a later call of this process.
+the same is true of the next. So a call whose turn has come too late passes that turn to a later call of this process.
 """
 
 import math
@@ -9,7 +9,7 @@ from typing import Protocol
 
 from ._request import Request
 
-# One unwanted grant is chance, and changes no order. A second one within this time is overload.
+# One missed turn is chance, and changes no order. A second one within this time is overload.
 _OVERLOAD_S = 1
 # An heir has waited for at most this part of the time after which its predecessor gave up, so it has time left for its work.
 _HEIR_AGE_PART = 0.5
@@ -26,7 +26,7 @@ class _Queue[W]:
     def __init__(self) -> None:
         # Oldest first.
         self.waiters: dict[W, None] = {}
-        self.unwanted_at = -math.inf
+        self.missed_at = -math.inf
 
 
 class LocalQueues[W: Waiter]:
@@ -45,12 +45,12 @@ class LocalQueues[W: Waiter]:
             del self._queues[key]
 
     def choose_heir(self, key: bytes, quitter: W, now: float) -> W | None:
-        """Notes that `quitter` was granted the lock after it had given up."""
+        """Notes that `quitter` has missed its turn."""
         queue = self._queues.get(key)
         if not queue or not quitter.request.is_exclusive:
             return None
-        is_overloaded = now < queue.unwanted_at + _OVERLOAD_S
-        queue.unwanted_at = now
+        is_overloaded = now < queue.missed_at + _OVERLOAD_S
+        queue.missed_at = now
         if not is_overloaded:
             return None
         earliest_start = now - (now - quitter.started_at) * _HEIR_AGE_PART

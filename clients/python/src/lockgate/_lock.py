@@ -135,6 +135,7 @@ class _BaseLock:
     async def _end_async(self, error: BaseException | None) -> None:
         acquisition = self._acquisition
         acquisition.is_leaving = True
+        acquisition.is_cancelled = isinstance(error, asyncio.CancelledError)
         try:
             # A coroutine that is being closed cannot wait.
             if isinstance(error, GeneratorExit):

@@ -1,6 +1,7 @@
 """What all packages promise while nothing fails, in each of their libraries and on every upstream."""
 
 import itertools
+import time
 
 from application.expect import expect_equal
 from servers.wait import eventually
@@ -19,6 +20,7 @@ class Behaviour:
     def steps(self):
         steps = [
             self.waiters_are_served_by_priority_with_rising_fences,
+            self.a_lock_tells_how_long_it_was_waited_for,
             self.shared_and_counted_locks_admit_several_holders,
             self.several_keys_are_held_together_or_not_at_all,
             self.refusals_are_typed,
@@ -44,6 +46,19 @@ class Behaviour:
             expect_equal("the fence has risen", waiter.await_grant().fence > holder.fence, True)
             holder = waiter
         holder.end()
+
+    def a_lock_tells_how_long_it_was_waited_for(self):
+        holder = self.driver.hold("waited")
+        called_at = time.monotonic()
+        waiter = self.driver.start("waited", **LONG)
+        self.node.await_waiters("waited", 1)
+        queued_at = time.monotonic()
+        self.driver.start("waited", wait=0.05).expect_end("LockTimeoutError")
+        least_s = time.monotonic() - queued_at
+        holder.end()
+        waited_s = waiter.await_grant().waited_s
+        expect_equal(f"{waited_s} s are the time from the call until the grant", least_s <= waited_s <= time.monotonic() - called_at, True)
+        waiter.end()
 
     def shared_and_counted_locks_admit_several_holders(self):
         readers = [self.driver.hold("shared", shared=True) for _ in range(2)]

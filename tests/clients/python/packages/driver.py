@@ -1,9 +1,9 @@
 """A process that uses an installed package: package_driver.py, package-driver.mjs, the program in go-package or the testkit's package_driver.rs.
 
 Requests and events are lines of JSON. `hold` starts a block, which then serves the requests that are sent `to` it: `guard`, a nested `hold`, and
-`end`. A block reports `held`, `guarded`, `lost` and `done`. `cancel` cancels a task, and `close` closes the locks. `contend` starts tasks that take
-turns until `stop`, and report `worked`, `cancelled` and `failed`. Options are in seconds, and times are those of the system's monotonic clock.
-Errors have their names in Python.
+`end`. A block reports `held` (with `fence`, `owner` and `waited`), `guarded`, `lost` and `done`.
+`cancel` cancels a task, and `close` closes the locks. `contend` starts tasks that take turns until `stop`, and report `worked`, `cancelled` and
+`failed`. Options are in seconds, and times are those of the system's monotonic clock. Errors have their names in Python.
 
 `lead` runs a block for each term, which ends by itself after `lost`, and reports `done` when the call ends. `observe` reports each `leader`, with
 its `value`, `owner` and `fence`, and then `done`. `leader` reports one.
@@ -117,7 +117,7 @@ class Block:
         event = self._driver.take(self.name, "held")
         self.fence = event["fence"]
         self.owner = event["owner"]
-        self.waited_s = event.get("waited")
+        self.waited_s = event["waited"]
         return self
 
     def await_loss(self):

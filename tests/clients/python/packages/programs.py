@@ -1,5 +1,6 @@
 """Runs programs that use the installed packages."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -32,8 +33,15 @@ def make_folder(cleanup):
     return Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="lockgate-test-")))
 
 
-def check_python(python, node):
-    run(python, "-I", CLIENTS / "python/package_programs.py", str(node.port))
+def find_python_package(projects):
+    [folder] = projects.glob("python/lib/*/site-packages")
+    return folder
+
+
+def check_python(projects, node):
+    run(projects / "python/bin/python", "-I", CLIENTS / "python/package_programs.py", str(node.port))
+    # The package's own environment has no OpenTelemetry, and that of the tests has.
+    run(sys.executable, "-B", CLIENTS / "python/package_tracing.py", str(node.port), env={**os.environ, "PYTHONPATH": str(find_python_package(projects))})
 
 
 def check_go(projects, node):
@@ -42,9 +50,8 @@ def check_go(projects, node):
 
 class Gunicorn(Process):
     def __init__(self, cleanup, projects, node, flags):
-        [package_folder] = projects.glob("python/lib/*/site-packages")
         self._command = ["env", f"NODE_PORT={node.port}", f"HOME={make_folder(cleanup)}", sys.executable, "-B", "-m", "gunicorn", *flags]
-        self._command += ["--worker-class=gevent", "--workers=2", f"--pythonpath={package_folder},{CLIENTS / 'python'}"]
+        self._command += ["--worker-class=gevent", "--workers=2", f"--pythonpath={find_python_package(projects)},{CLIENTS / 'python'}"]
         super().__init__(cleanup)
         # A master that is killed leaves its workers behind.
         cleanup.callback(self.terminate)
@@ -92,10 +99,20 @@ def check_node(cleanup, projects, node):
     run(tools / ".bin/tsc", *flags, *sources, **options)
     # The declarations must not need the types of Node.js.
     run(tools / ".bin/tsc", "--strict", "--noEmit", "--skipDefaultLibCheck", "node_modules/lockgate/dist/index.d.ts", **options)
-    for program in ("scoped.cjs", "scoped.mjs", "dropped.cjs", "fakes.cjs"):
+    for program in ("scoped.cjs", "scoped.mjs", "dropped.cjs", "fakes.cjs", "overload.cjs"):
         run("node", "--expose-gc", program, **options)
+    run("node", "tracing.cjs", CLIENTS / "node", **options)
+    _check_snapshot(options)
     # TypeScript 7 no longer compiles to ES5.
     compiler = CLIENTS / "node/node_modules/typescript6"
     run("node", "nesting.cjs", compiler, "es5", "es2016", "es2017", **options)
     # Without these traces, Node.js stands for runtimes that lack them, such as Bun.
     run("node", "--no-async-stack-traces", "nesting.cjs", compiler, "es2017", **options)
+
+
+def _check_snapshot(options):
+    """Two processes that had one owner would both be granted the lock."""
+    run("node", "--snapshot-blob", "snapshot.blob", "--build-snapshot", "snapshot.cjs", is_quiet=False, **options)
+    first, second = (json.loads(run("node", "--snapshot-blob", "snapshot.blob", is_quiet=False, **options)) for _ in range(2))
+    expect_equal("the process ID in the first owner", first["owner"].split(":")[1], str(first["pid"]))
+    expect_equal("the grant to the second process", second["owner"], None)

@@ -112,6 +112,10 @@ class Recovery:
             raise Failure(f"{count} of {len(holders)} locks are renewed; held: {self.node.call('LOCK.LIST', 0)}") from failure
 
     def a_kill_of_the_node_costs_only_ephemeral_locks_and_short_leases(self) -> None:
+        for driver in self.drivers:
+            self._take_as_rival(f"cancelled:{driver.library}")
+        # The later grants show that these calls have got their first reply.
+        cancelled = self._queue("cancelled")
         holders, readers, released = self._hold("kept"), self._hold("kept:shared", shared=True), self._hold("released")
         ephemeral = self._hold("ephemeral", ephemeral=True)
         waiters = self._queue("kept") + self._queue("ephemeral", ephemeral=True)
@@ -127,6 +131,10 @@ class Recovery:
         # A loss is reported before the lease ends, so a last renewal could still reach a node that returns at once.
         time.sleep(max(0, leases_end_at - time.monotonic()))
         self.node.start()
+        for waiter in cancelled:
+            self.node.await_waiters(waiter.key, 1)
+            self.node.call("LOCK.CANCEL", waiter.key, self.node.call("LOCK.QUEUE", waiter.key)[0]["owner"])
+            waiter.expect_end("LockCancelledError")
         for block in released:
             self.node.await_free(block.key)
         for waiter in waiters:
