@@ -56,7 +56,7 @@ class Behaviour:
         self.driver.start("waited", wait=0.05).expect_end("LockTimeoutError")
         least_s = time.monotonic() - queued_at
         holder.end()
-        waited_s = waiter.await_grant().waited_s
+        waited_s = waiter.await_grant().grant["waited"]
         expect_equal(f"{waited_s} s are the time from the call until the grant", least_s <= waited_s <= time.monotonic() - called_at, True)
         waiter.end()
 

@@ -117,7 +117,7 @@ class Block:
         event = self._driver.take(self.name, "held")
         self.fence = event["fence"]
         self.owner = event["owner"]
-        self.waited_s = event["waited"]
+        self.grant = event
         return self
 
     def await_loss(self):
