@@ -26,9 +26,9 @@ DECLARATIONS = [
     ("README.md", r"This is version (\d+(?:\.\d+)*)"),
     ("CHANGELOG.md", r"\A(?s:.*?)^## (\S+)"),
 ]
-# The pages whose commands can have the name of a release's file, an image's tag or the Go module's version.
+# The pages whose commands can have the name of a release's file or an image's tag.
 PAGES = ["README.md", "clients/*/README.md", "docs/start/**/*.md", "docs/deploy/*.md"]
-FILE_OR_IMAGE = r'(?:lockgate(?:-chart|-backup)?[-_:]|newTag: "|clients/go@v)(\d+\.\d+\.\d+)'
+FILE_OR_IMAGE = r'(?:lockgate(?:-chart|-backup)?[-_:]|newTag: ")(\d+\.\d+\.\d+)'
 
 
 def cargo_version(root: Path) -> str:

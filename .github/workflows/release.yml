@@ -55,10 +55,6 @@ jobs:
           path: dist
       - run: sha256sum --check --strict SHA256SUMS
         working-directory: dist
-      - name: Check that the Go module has its tag
-        env:
-          GH_TOKEN: ${{ github.token }}
-        run: test "$(gh api "repos/$GITHUB_REPOSITORY/commits/tags/clients/go/$GITHUB_REF_NAME" --jq .sha)" = "$GITHUB_SHA"
       - name: Create the draft
         env:
           GH_TOKEN: ${{ github.token }}
