@@ -61,12 +61,14 @@ staticcheck=$(realpath -m "$TOOLS/staticcheck-$STATICCHECK_VERSION")/staticcheck
 [ -x "$staticcheck" ] || GOBIN=$(dirname "$staticcheck") go install "honnef.co/go/tools/cmd/staticcheck@$STATICCHECK_VERSION"
 # The gofmt on the PATH can be older than the toolchain that go.mod selects.
 gofmt=$(go -C "$GO_DRIVER" env GOROOT)/bin/gofmt
-for module in clients/go tests/clients/go-package "$GO_DRIVER"; do
+for module in clients/go clients/go/lockgateotel tests/clients/go-package "$GO_DRIVER"; do
     unformatted=$("$gofmt" -d "$module" 2>&1) || die "gofmt: $unformatted"
     [ -z "$unformatted" ] || die "gofmt: $unformatted"
     go -C "$module" vet ./...
 done
-(cd clients/go && "$staticcheck" ./...)
+for module in clients/go clients/go/lockgateotel; do
+    (cd "$module" && "$staticcheck" ./...)
+done
 
 need_maven
 # pom.xml gives javac -Xlint:all -Werror. PMD uses the rules that come with its Maven plugin.

@@ -24,6 +24,9 @@ type acquisition struct {
 	// Fixed once start has returned.
 	holds []*hold
 
+	// Ends the span of the hold, at its first call. It is nil without a tracer.
+	endSpan func()
+
 	leave sync.Once
 	// The holds whose last user it was.
 	ending []*hold
@@ -198,6 +201,14 @@ func (a *acquisition) end(stop <-chan struct{}) {
 	}
 }
 
+// release ends a call that has got its lock.
+func (a *acquisition) release() {
+	a.end(nil)
+	if a.endSpan != nil {
+		a.endSpan()
+	}
+}
+
 func (a *acquisition) lose(loss *Error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -235,6 +246,6 @@ func (a *acquisition) endDropped() {
 	a.locks.warnOfMistake("a lock was dropped without a release, and ends after its TTL", "key", key, "ttl", a.request.ttl)
 	time.AfterFunc(a.request.ttl, func() {
 		a.lose(newLoss(key, "it was dropped without a release"))
-		a.end(nil)
+		a.release()
 	})
 }

@@ -1,14 +1,13 @@
 package lockgate
 
 import (
+	"cmp"
 	"context"
-	"crypto/tls"
 	"errors"
 	"math/rand/v2"
 	"net"
-	"slices"
-	"strconv"
 	"sync"
+	"time"
 
 	"github.com/redis/go-redis/v9"
 
@@ -68,11 +67,11 @@ func (d *dialer) remember(nodes []*redis.Options) {
 	d.known, d.turn = nodes, 0
 }
 
-// findSentinels remembers the other nodes of a Sentinel client. Every node is a Sentinel, and answers for any name.
+// findSentinels remembers the other nodes of a client from NewFailoverClusterClient. Every node is a Sentinel, and answers for any name.
+//
+// A client from NewFailoverClient has to find them itself: its dialer ignores the address, and hides that of the program.
 func (d *dialer) findSentinels(c *connection, model *redis.Options) {
-	// The dialer of NewFailoverClient ignores its address, and that of NewFailoverClusterClient does not.
-	needsDialer := model.Addr == sentinelAddress
-	if !hasOwnSlots(d.client) && !(needsDialer && isDirect(c, model)) {
+	if !hasOwnSlots(d.client) {
 		return
 	}
 	reply, err := c.call("SENTINEL", "SENTINELS", "lockgate")
@@ -83,29 +82,44 @@ func (d *dialer) findSentinels(c *connection, model *redis.Options) {
 	for _, sentinel := range resp.ToMaps(reply) {
 		node := *model
 		node.Addr = net.JoinHostPort(sentinel.Text("ip"), sentinel.Text("port"))
-		if needsDialer {
-			node.Dialer = redis.NewDialer(&node)
-		}
 		nodes = append(nodes, &node)
 	}
 	d.remember(nodes)
 }
 
-// isDirect reports whether the connection is one that the default dialer would have made. A Sentinel client does not reveal a custom one,
-// which may add a protection or a tunnel. Without that, the address of another node could even lead to a different deployment.
-func isDirect(c *connection, node *redis.Options) bool {
-	_, isPlain := c.socket.(*net.TCPConn)
-	_, isTLS := c.socket.(*tls.Conn)
-	peer, isTCP := c.socket.RemoteAddr().(*net.TCPAddr)
-	if !isTCP || !(isPlain && node.TLSConfig == nil || isTLS && node.TLSConfig != nil) {
-		return false
+// dial opens a socket with the client's own dialer, which may add a protection or a tunnel.
+func dial(ctx context.Context, node *redis.Options, isReplacement bool) (net.Conn, error) {
+	if isReplacement && node.Addr == sentinelAddress {
+		defer time.AfterFunc(stallLimit, func() { dropSentinel(node) }).Stop()
 	}
-	reply, _ := c.call("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "lockgate")
-	master, _ := reply.([]any)
-	if len(master) != 2 || master[1] != strconv.Itoa(peer.Port) {
-		return false
-	}
-	host, _ := master[0].(string)
-	addresses, _ := net.DefaultResolver.LookupIP(c.ctx, "ip", host)
-	return slices.ContainsFunc(addresses, peer.IP.Equal)
+	return node.Dialer(ctx, node.Network, node.Addr)
 }
+
+// dropSentinel makes a Sentinel client give up the Sentinel that it asks for the master, and turn to all of them. If that node hangs, the
+// client would do so only after eight read timeouts, which is longer than a lease. It does so at once after a question has failed with
+// any error but a context's.
+func dropSentinel(node *redis.Options) {
+	ctx, cancel := context.WithTimeout(context.Background(), stallLimit)
+	defer cancel()
+	if socket, err := node.Dialer(overdueContext{ctx}, node.Network, node.Addr); err == nil {
+		_ = socket.Close()
+	}
+}
+
+// overdueContext has ended from the start, with errSentinelOverdue. Once its parent has ended it has that error, so that a dial which had to
+// wait for the client's search does not drop the Sentinel that was just found.
+type overdueContext struct {
+	context.Context
+}
+
+func (overdueContext) Done() <-chan struct{} {
+	done := make(chan struct{})
+	close(done)
+	return done
+}
+
+func (c overdueContext) Err() error {
+	return cmp.Or(c.Context.Err(), errSentinelOverdue)
+}
+
+var errSentinelOverdue = errors.New("lockgate: the Sentinel's reply is overdue")

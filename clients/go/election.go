@@ -25,7 +25,8 @@ type Leader struct {
 // If work returns while it leads, that resigns, and Lead returns its error. If ctx ends, Lead resigns or leaves the queue, and its error
 // matches that of ctx. It outlasts outages, but not what asking again cannot cure, such as a wrong password.
 //
-// The leadership is an exclusive lock. The options [WithTTL], [WithPriority], [WithEphemeral] and [WithMaxHold] apply.
+// The leadership is an exclusive lock that only this process renews, so it ends within its TTL if the process is suspended or cut off.
+// The options [WithTTL], [WithPriority], [WithEphemeral] and [WithMaxHold] apply.
 func (l *Locks) Lead(ctx context.Context, key, value string, work func(context.Context, *Lock) error, options ...Option) error {
 	r, err := newCampaignRequest(key, value, options)
 	if err != nil {

@@ -27,7 +27,7 @@ func shakeHands(c *connection, d *dialer, isReplacement bool) error {
 	if err != nil {
 		return err
 	}
-	socket, err := node.Dialer(c.ctx, node.Network, node.Addr)
+	socket, err := dial(c.ctx, node, isReplacement)
 	if err != nil {
 		return err
 	}

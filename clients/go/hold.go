@@ -31,7 +31,7 @@ type hold struct {
 	// More than one if the lock was entered again. The last one stays in the list, so that it learns of a loss at the release.
 	users []*acquisition
 	lease lease
-	// Why the last attempt to get the lock was not served, or nil if it was.
+	// Why the last attempt to get or renew the lock was not served, or nil if it was.
 	outage    *Error
 	loss      *Error
 	lossTimer *time.Timer
@@ -177,6 +177,9 @@ func (h *hold) checkLease() *Error {
 		reason = maxHoldReason
 	case !h.lease.start.IsZero() && !now.Before(h.lease.trustedUntil()):
 		reason = "its lease could not be renewed in time"
+		if h.outage != nil {
+			reason += ": " + h.outage.text
+		}
 	}
 	h.mu.Unlock()
 	if reason != "" {

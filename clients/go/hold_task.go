@@ -27,7 +27,7 @@ type holdTask struct {
 	// Called last. Its argument says whether the owner's name can be used for the key again.
 	onFinish func(isNameReusable bool)
 
-	// The connection for which the node renews the lock.
+	// The connection for which the node keeps the wait, or renews a bound lock.
 	home link
 	// The connection of an ephemeral lock's renewals. One that hangs must not cost the others their home.
 	side  link
@@ -35,7 +35,7 @@ type holdTask struct {
 	lease lease
 	// A command got no reply, and could still take effect.
 	hasUnansweredRequest bool
-	// When that last happened to a request.
+	// When a request last got no reply at all, and so may still join the queue.
 	unansweredAt        time.Time
 	wasRenewalAbandoned bool
 	// A command got no reply although no other was before it, so the key's own master may hang.
@@ -64,7 +64,7 @@ func (t *holdTask) run() {
 }
 
 func (t *holdTask) timeUntilWatch() time.Duration {
-	return min(watchDelay, time.Until(t.lease.renewsAt()))
+	return min(watchDelay, time.Until(t.renewsAt()))
 }
 
 func (t *holdTask) finish() {
@@ -113,7 +113,7 @@ func (t *holdTask) ask() (bool, *Error) {
 	}
 	isGranted, err := t.request()
 	if err.is(ErrUnavailable) {
-		t.hasUnansweredRequest, t.unansweredAt = true, time.Now()
+		t.hasUnansweredRequest = true
 	}
 	return isGranted, err
 }
@@ -135,6 +135,9 @@ func (t *holdTask) request() (bool, *Error) {
 	t.sentRequest = nil
 	reply, err := sent.await(neverAbandon)
 	t.recordReply(sent.call)
+	if !isClosed(sent.done) {
+		t.unansweredAt = time.Now()
+	}
 	if reply.number > 0 {
 		t.recordGrant(reply.number, reply.lease)
 	}

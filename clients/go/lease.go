@@ -2,17 +2,11 @@ package lockgate
 
 import "time"
 
-const maxRenewalInterval = 5 * time.Second
-
 // lease is the time for which the server has confirmed a hold.
 type lease struct {
 	// The lease has begun no earlier than this.
 	start  time.Time
 	length time.Duration
-}
-
-func (l lease) renewsAt() time.Time {
-	return l.start.Add(min(l.length/3, maxRenewalInterval))
 }
 
 // margin is the time between the report of a loss and the end of the lease. It is for clock drift, and for the work to stop.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"runtime"
+	"time"
 
 	"github.com/redis/go-redis/v9"
 )
@@ -14,11 +15,12 @@ import (
 type Lock struct {
 	acquisition *acquisition
 	first       *hold
+	waited      time.Duration
 	onDrop      runtime.Cleanup
 }
 
-func newLock(a *acquisition) *Lock {
-	l := &Lock{acquisition: a, first: a.findHold(a.request.keys[0])}
+func newLock(a *acquisition, waited time.Duration) *Lock {
+	l := &Lock{acquisition: a, first: a.findHold(a.request.keys[0]), waited: waited}
 	l.onDrop = runtime.AddCleanup(l, (*acquisition).endDropped, a)
 	return l
 }
@@ -45,6 +47,11 @@ func (l *Lock) Fences() []int64 {
 		fences = append(fences, l.acquisition.findHold(key).fence)
 	}
 	return fences
+}
+
+// Waited returns the time from the call to the grant.
+func (l *Lock) Waited() time.Duration {
+	return l.waited
 }
 
 // Context returns a context that ends when the lock is lost or released. After a loss, its [context.Cause] matches [ErrLost].
@@ -108,7 +115,7 @@ func (l *Lock) checkHeld() error {
 // It needs no context: if the server does not answer, it returns after 2 s and goes on in the background.
 func (l *Lock) Release() error {
 	l.onDrop.Stop()
-	l.acquisition.end(nil)
+	l.acquisition.release()
 	defer runtime.KeepAlive(l)
 	return l.Err()
 }

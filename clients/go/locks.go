@@ -29,8 +29,10 @@ type Locks struct {
 	client redis.UniversalClient
 	prefix string
 	// The first part of each owner's name, or empty.
-	name     string
-	logger   *slog.Logger
+	name   string
+	logger *slog.Logger
+	// It is nil if no spans are wanted.
+	tracer   Tracer
 	closed   chan struct{}
 	sessions sessions
 	// Set at the first grant.
@@ -130,6 +132,14 @@ func (l *Locks) acquireAll(ctx context.Context, parent *acquisition, keys []stri
 }
 
 func (l *Locks) acquire(ctx context.Context, parent *acquisition, r *request) (*Lock, *Error) {
+	if l.tracer != nil {
+		return l.takeWithSpans(ctx, parent, r)
+	}
+	return l.take(ctx, parent, r)
+}
+
+func (l *Locks) take(ctx context.Context, parent *acquisition, r *request) (*Lock, *Error) {
+	calledAt := time.Now()
 	if err := l.refuseClient(); err != nil {
 		return nil, err.withKey(r.keys[0])
 	}
@@ -147,7 +157,7 @@ func (l *Locks) acquire(ctx context.Context, parent *acquisition, r *request) (*
 		a.end(ctx.Done())
 		return nil, err
 	}
-	return newLock(a), nil
+	return newLock(a, time.Since(calledAt)), nil
 }
 
 func (l *Locks) remember(a *acquisition) *Error {

@@ -24,7 +24,8 @@ func WithWait(wait time.Duration) Option {
 	return func(r *request) { r.wait = wait }
 }
 
-// WithTTL sets the lease, 30 s by default. It is renewed while the lock is held, and bounds how long a crashed holder keeps it.
+// WithTTL sets the lease, 30 s by default. It is renewed while the lock is held, and bounds how long a crashed holder or a suspended
+// leader keeps it.
 func WithTTL(ttl time.Duration) Option {
 	return func(r *request) { r.ttl = ttl }
 }

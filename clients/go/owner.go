@@ -2,25 +2,19 @@ package lockgate
 
 import (
 	"crypto/rand"
-	"fmt"
+	"encoding/hex"
 	"os"
 	"slices"
 	"strconv"
 	"sync"
-	"sync/atomic"
 )
 
-var (
-	ownerCount  atomic.Uint64
-	processName = sync.OnceValue(func() string {
-		host, _ := os.Hostname()
-		return fmt.Sprintf("%s:%d:%.16s:", host, os.Getpid(), rand.Text())
-	})
-)
-
-// newOwnerName returns [PROGRAM:]HOST:PID:RANDOM:COUNTER.
+// newOwnerName returns [PROGRAM:]HOST:PID:RANDOM. Every part comes from the system at each call, so copies of one process image differ.
 func newOwnerName(program string) string {
-	name := processName() + strconv.FormatUint(ownerCount.Add(1), 10)
+	host, _ := os.Hostname()
+	var random [8]byte
+	rand.Read(random[:])
+	name := host + ":" + strconv.Itoa(os.Getpid()) + ":" + hex.EncodeToString(random[:])
 	if program == "" {
 		return name
 	}

@@ -1,30 +1,59 @@
 package lockgate
 
 import (
+	"context"
 	"fmt"
 	"strconv"
 	"time"
 )
 
-// keep renews the lease until the hold ends. The node does that too, but only a reply tells this process that the lock is still held.
+// keep renews the lease until the hold ends. The node does that too, except for a leadership, but only a reply tells this process that the
+// lock is still held.
 func (t *holdTask) keep() {
+	var suspicions <-chan struct{}
+	if !t.hold.request.isBound() {
+		ctx, stop := context.WithCancel(context.Background())
+		defer stop()
+		suspicions = t.watchHolder(ctx)
+	}
 	var failure *Error
 	for !isClosed(t.hold.ended) && t.hold.checkLease() == nil {
-		if !t.awaitRenewal(failure) {
+		if !t.awaitRenewal(failure, suspicions) {
 			continue
 		}
 		previous := failure
-		if failure = t.renewHeldLock(); failure != nil && previous == nil {
+		failure = t.renewHeldLock()
+		t.hold.setOutage(failure)
+		if failure != nil && previous == nil {
 			t.hold.logger.Warn("a lock could not be renewed, which is tried again", "key", t.hold.name.key, "error", failure.text)
 		}
 	}
 	<-t.hold.ended
 }
 
+// watchHolder signals whenever the lock seems to have another holder, until ctx ends. The node reports the loss only of a bound lock.
+func (t *holdTask) watchHolder(ctx context.Context) <-chan struct{} {
+	suspicions := make(chan struct{}, 1)
+	o := &observer{key: t.hold.name.key, session: &session{dialer: t.sessions.regular.dialer, logger: noLogger}}
+	go func() {
+		defer o.session.disconnect()
+		for holder, err := o.awaitChange(ctx); err == nil; holder, err = o.awaitChange(ctx) {
+			if holder == nil || holder.Fence != t.hold.fence {
+				offer(suspicions, struct{}{})
+			}
+		}
+	}()
+	return suspicions
+}
+
+func (t *holdTask) renewsAt() time.Time {
+	return t.lease.start.Add(t.hold.request.renewalDelay(t.lease.length))
+}
+
 // awaitRenewal reports whether a renewal is due. failure is that of the previous one.
-func (t *holdTask) awaitRenewal(failure *Error) bool {
+func (t *holdTask) awaitRenewal(failure *Error, suspicions <-chan struct{}) bool {
 	t.home.listeners.watch(t.hold.name)
-	delay, disconnected := time.Until(t.lease.renewsAt()), t.home.ctx.Done()
+	delay, disconnected := time.Until(t.renewsAt()), t.home.ctx.Done()
 	if failure != nil {
 		delay = retryInterval
 		if !t.hold.request.isEphemeral {
@@ -33,6 +62,8 @@ func (t *holdTask) awaitRenewal(failure *Error) bool {
 	}
 	select {
 	case <-time.After(delay):
+		return true
+	case <-suspicions:
 		return true
 	case <-disconnected:
 		t.checkEphemeral(t.home.connection)
@@ -50,13 +81,10 @@ func (t *holdTask) renewHeldLock() *Error {
 	used := &t.home
 	// A renewal does no harm if it runs late. One that is slow by itself gets its time at the second attempt.
 	mayAbandon := func(sent *call) bool { return !sent.isFirstInLine || !t.wasRenewalAbandoned }
-	if t.isExtended() {
+	if t.hold.request.isEphemeral {
 		used = &t.side
 	}
-	if t.hold.request.isEphemeral && !t.isExtended() {
-		// It has no other connection to try.
-		mayAbandon = neverAbandon
-	} else if err := t.connect(used, t.sessions.regular, nil, ordinaryCall); err != nil || isClosed(t.hold.ended) {
+	if err := t.connect(used, t.sessions.regular, nil, ordinaryCall); err != nil || isClosed(t.hold.ended) {
 		return err
 	}
 	isHeld, err := t.renew(*used, mayAbandon)
@@ -69,24 +97,35 @@ func (t *holdTask) renewHeldLock() *Error {
 	return err
 }
 
-// isExtended reports whether the lock is renewed by LOCK.EXTEND, which works on any connection but cannot move the node's MAXHOLD.
-func (t *holdTask) isExtended() bool {
-	return t.hold.request.isEphemeral && t.hold.request.longestHold() == unlimited
+// renew starts a new lease, and reports whether the lock is still held.
+func (t *holdTask) renew(used link, mayAbandon func(*call) bool) (bool, *Error) {
+	r := t.hold.request
+	if r.isBound() && !r.isEphemeral {
+		return t.resume(used, mayAbandon)
+	}
+	extension := t.command("LOCK.EXTEND", r.formatLease(t.hold.timeLeft(time.Now())))
+	isHeld, err := t.sendRenewal(used, mayAbandon, extension, unlimited)
+	if isHeld && r.isEphemeral && r.renewalLimit(r.longestHold()) != unlimited {
+		// Only its own connection can move the node's deadline. A reply that is overdue would end that connection, and so the extension
+		// has first shown that the upstream answers.
+		return t.resume(t.home, neverAbandon)
+	}
+	return isHeld, err
 }
 
-// renew starts a new lease, and binds the lock to the connection unless it is extended. It reports whether the lock is still held.
-func (t *holdTask) renew(used link, mayAbandon func(*call) bool) (bool, *Error) {
+// resume renews the lock, and binds it to the connection.
+func (t *holdTask) resume(used link, mayAbandon func(*call) bool) (bool, *Error) {
 	if t.confirmedOn != nil && t.confirmedOn != used.connection {
 		// The previous connection may still be open, and its node would then end the hold at the time that it knows.
 		t.hold.endBy(t.nodeEndsAt)
 	}
-	now := time.Now()
-	timeLeft, fence := t.hold.timeLeft(now), strconv.FormatInt(t.fence, 10)
-	command := t.command("LOCK.ACQUIRE", append(t.hold.request.leaseArguments(timeLeft), "FENCE", fence)...)
-	if t.isExtended() {
-		command = t.command("LOCK.EXTEND", formatMilliseconds(t.hold.request.ttl), "FENCE", fence)
-	}
-	sent := sendForLease(used.connection, ordinaryCall, command)
+	timeLeft := t.hold.timeLeft(time.Now())
+	return t.sendRenewal(used, mayAbandon, t.command("LOCK.ACQUIRE", t.hold.request.leaseArguments(timeLeft)...), timeLeft)
+}
+
+// sendRenewal takes a command without its fence, and the time after which that command has the node end the hold.
+func (t *holdTask) sendRenewal(used link, mayAbandon func(*call) bool, command []string, timeLeft time.Duration) (bool, *Error) {
+	sent := sendForLease(used.connection, ordinaryCall, append(command, "FENCE", strconv.FormatInt(t.fence, 10)))
 	reply, err := sent.await(mayAbandon)
 	t.recordReply(sent.call)
 	if err.showsData() {
@@ -95,6 +134,6 @@ func (t *holdTask) renew(used link, mayAbandon func(*call) bool) (bool, *Error) 
 	if err != nil || reply.number <= 0 {
 		return false, err
 	}
-	t.recordLease(used.connection, lease{now, reply.lease.length}, timeLeft)
+	t.recordLease(used.connection, reply.lease, timeLeft)
 	return true, nil
 }

@@ -8,8 +8,9 @@ import (
 )
 
 const (
-	defaultTTL = 30 * time.Second
-	unlimited  = time.Duration(math.MaxInt64)
+	defaultTTL         = 30 * time.Second
+	maxRenewalInterval = 5 * time.Second
+	unlimited          = time.Duration(math.MaxInt64)
 )
 
 // mode says who else can hold a lock.
@@ -39,8 +40,8 @@ type request struct {
 	mode        mode
 	meta        string
 	isEphemeral bool
-	// The wait is that of a candidate, which is no sign of trouble however long it lasts.
-	isStandby bool
+	// The wait is a candidate's, which is no sign of trouble however long it lasts. The lock lasts only while this process renews it.
+	isLeadership bool
 }
 
 func newRequest(keys []string, options []Option) (*request, *Error) {
@@ -69,7 +70,7 @@ func newCampaignRequest(key, value string, options []Option) (*request, *Error) 
 	if r.wait != unlimited || r.mode != (mode{permits: 1}) || r.meta != "" {
 		return nil, newError("a campaign takes none of WithWait, WithShared, WithLimit, WithPermits and WithMeta", ErrInvalid).withKey(key)
 	}
-	r.meta, r.isStandby = value, true
+	r.meta, r.isLeadership = value, true
 	return r, nil
 }
 
@@ -90,14 +91,45 @@ func (r *request) sortedKeys() []string {
 	return slices.Compact(keys)
 }
 
-// leaseArguments returns the options of LOCK.ACQUIRE that a renewal repeats. The node ends the hold after timeLeft.
+// isBound reports whether the node renews the lock for a connection. It ends such a lock at that connection's MAXHOLD even after the
+// holder has moved to another, so a leadership is bound only if it is to end with its connection anyway.
+func (r *request) isBound() bool {
+	return r.isEphemeral || !r.isLeadership
+}
+
+// renewalDelay is the time from the start of a lease to its renewal. A leader's leaves room for a pause of a third of the lease, and to
+// reconnect.
+func (r *request) renewalDelay(lease time.Duration) time.Duration {
+	if r.isLeadership {
+		return min(lease/5, maxRenewalInterval)
+	}
+	return min(lease/3, maxRenewalInterval)
+}
+
+// formatLease returns the lease to ask for if the hold has to end after timeLeft.
+func (r *request) formatLease(timeLeft time.Duration) string {
+	return formatMilliseconds(max(min(r.ttl, timeLeft), time.Millisecond))
+}
+
+// renewalLimit returns for how long the node may renew a bound lock that has to end after timeLeft, or unlimited.
+func (r *request) renewalLimit(timeLeft time.Duration) time.Duration {
+	if r.isLeadership {
+		return min(r.ttl, timeLeft)
+	}
+	return timeLeft
+}
+
+// leaseArguments returns the options of LOCK.ACQUIRE that resuming the lock repeats. The hold has to end after timeLeft.
 func (r *request) leaseArguments(timeLeft time.Duration) []string {
-	arguments := []string{"TTL", formatMilliseconds(r.ttl), "KEEPALIVE"}
+	if !r.isBound() {
+		return []string{"TTL", r.formatLease(timeLeft)}
+	}
+	arguments := []string{"TTL", r.formatLease(timeLeft), "KEEPALIVE"}
 	if r.isEphemeral {
 		arguments[2] = "EPHEMERAL"
 	}
-	if timeLeft != unlimited {
-		arguments = append(arguments, "MAXHOLD", formatMilliseconds(max(timeLeft, time.Millisecond)))
+	if limit := r.renewalLimit(timeLeft); limit != unlimited {
+		arguments = append(arguments, "MAXHOLD", formatMilliseconds(max(limit, time.Millisecond)))
 	}
 	return arguments
 }
@@ -105,7 +137,7 @@ func (r *request) leaseArguments(timeLeft time.Duration) []string {
 // arguments returns the options of the first LOCK.ACQUIRE, except for the wait. The server checks their values.
 func (r *request) arguments() []string {
 	arguments := r.leaseArguments(r.longestHold())
-	if r.isStandby {
+	if r.isLeadership {
 		arguments = append(arguments, "STANDBY")
 	}
 	if r.priority != "" {

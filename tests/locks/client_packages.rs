@@ -101,6 +101,11 @@ fn go_programs_follow_their_contexts_and_leave_no_goroutine() {
     check(&["go_programs"]);
 }
 
+#[test]
+fn a_go_client_reaches_another_node_through_its_own_dialer() {
+    check(&["go_dialer"]);
+}
+
 /// Records what a client sends.
 #[derive(Clone, Default)]
 struct Requests(Arc<Mutex<Vec<u8>>>);

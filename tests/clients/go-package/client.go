@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"log"
@@ -16,7 +17,9 @@ type settings struct {
 	Mode, Host, Username, Password, CA, Prefix, Name string
 	Port, DB, Protocol                               int
 	OtherPort                                        int `json:"other_port"`
-	Timeout                                          *float64
+	// With this, the client has a Dialer that connects from this address, and an OnConnect that gives it the name.
+	Source  string
+	Timeout *float64
 }
 
 // The tests expect no error output.
@@ -39,7 +42,14 @@ func connect(given settings) redis.UniversalClient {
 		options.TLSConfig = &tls.Config{RootCAs: x509.NewCertPool()}
 		options.TLSConfig.RootCAs.AppendCertsFromPEM(certificate)
 	}
+	if given.Source != "" {
+		options.Dialer = (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(given.Source)}}).DialContext
+		options.OnConnect = func(ctx context.Context, conn *redis.Conn) error { return conn.ClientSetName(ctx, given.Name).Err() }
+	}
 	switch given.Mode {
+	case "sentinel cluster":
+		options.MasterName, options.Addrs = "mymaster", []string{address, other}
+		return redis.NewFailoverClusterClient(options.Failover())
 	case "sentinel":
 		options.MasterName, options.Addrs = "mymaster", []string{address, other}
 	case "ring":

@@ -8,7 +8,7 @@ import (
 
 func (d *driver) lead(r *request) {
 	err := d.locks.Lead(r.task.ctx, r.Key[0], r.Value, func(ctx context.Context, lock *lockgate.Lock) error {
-		d.emit(r.ID, "held", fields{"fence": lock.Fence(), "owner": lock.Owner()})
+		d.emit(r.ID, "held", describeGrant(lock))
 		for {
 			select {
 			case <-ctx.Done():

@@ -89,7 +89,7 @@ type locker interface {
 func (d *driver) hold(through locker, r *request) {
 	lock, err := through.AcquireAll(r.task.ctx, r.Key, r.Options.toPackage()...)
 	if err == nil {
-		d.emit(r.ID, "held", fields{"fence": lock.Fence(), "owner": lock.Owner()})
+		d.emit(r.ID, "held", describeGrant(lock))
 		context.AfterFunc(lock.Context(), func() {
 			if errors.Is(context.Cause(lock.Context()), lockgate.ErrLost) {
 				d.emit(r.ID, "lost", nil)

@@ -6,11 +6,14 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"os"
 	"runtime"
 	"slices"
+	"strconv"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -309,5 +312,20 @@ func TestAFreeLockAndItsReleaseTakeTwoRoundTripsThroughTheClientsDialer(t *testi
 	expect(t, acquire(t, locks, lockgate.WithTTL(10*time.Minute)).Release())
 	if count := writes.Load(); count != 2 {
 		t.Fatal(count, "writes")
+	}
+}
+
+func TestEachOwnerHasARandomPartOfItsOwn(t *testing.T) {
+	locks, _ := start(t, redis.Options{})
+	host, _ := os.Hostname()
+	var parts []uint64
+	for range 2 {
+		lock := acquire(t, locks)
+		part, err := strconv.ParseUint(strings.TrimPrefix(lock.Owner(), fmt.Sprintf("%s:%d:", host, os.Getpid())), 16, 64)
+		expect(t, errors.Join(err, lock.Release()))
+		parts = append(parts, part)
+	}
+	if slices.Max(parts)-slices.Min(parts) < 1<<16 {
+		t.Fatal(parts, "come from a counter")
 	}
 }

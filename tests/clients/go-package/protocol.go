@@ -64,6 +64,10 @@ func toDuration(seconds *float64) time.Duration {
 	return time.Duration(*seconds * float64(time.Second))
 }
 
+func describeGrant(lock *lockgate.Lock) fields {
+	return fields{"fence": lock.Fence(), "owner": lock.Owner(), "waited": lock.Waited().Seconds()}
+}
+
 // describe gives an error the name that it has in Python.
 func describe(err error) fields {
 	if err == nil {

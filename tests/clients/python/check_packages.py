@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from packages import git_urls, outages, production, programs, recovery, settings
+from packages import git_urls, go_dialer, outages, production, programs, recovery, settings
 from packages.behaviour import Behaviour
 from packages.driver import PYTHON_LIBRARIES, Driver
 from packages.election import PROGRAM_NAME, Election
@@ -166,6 +166,9 @@ class Scenarios:
 
     def go_programs(self):
         programs.check_go(self.options.projects, self.start_node(OneServer(self.cleanup).url()))
+
+    def go_dialer(self):
+        go_dialer.check(self.start_driver, self._start_two_nodes())
 
     def git_urls(self):
         git_urls.check(self.cleanup, self.options.projects, self.start_node(OneServer(self.cleanup).url()))

@@ -5,7 +5,6 @@ import os
 import re
 import shutil
 import sys
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -28,12 +27,27 @@ const client = new Redis(Number(process.argv[2]), process.argv[1]);
 console.log(await new Locks(client).using("git", (lock) => lock.key));
 client.disconnect();
 """
+GO_TRACED_PROGRAM = """package main
+
+import (
+    "github.com/redis/go-redis/v9"
+    "go.opentelemetry.io/otel"
+    lockgate "lockgate.invalid/lockgate.git/clients/go"
+    "lockgate.invalid/lockgate.git/clients/go/lockgateotel"
+)
+
+func main() {
+    client := redis.NewClient(&redis.Options{})
+    LINE
+    locks.Close()
+}
+"""
 RUST_WORKSPACE = ["Cargo.toml", "build.rs", "crates", "src"]
 SHARED_MANIFEST_FIELDS = ["name", "version", "type", "engines", "sideEffects", "peerDependencies", "peerDependenciesMeta", "devDependencies"]
 
 
 def _make_repository(folder: Path) -> str:
-    """Commits the packages as they are in the work tree, and returns the URL."""
+    """Commits the packages as they are in the work tree, without a tag, and returns the URL."""
     git = ["git", f"--git-dir={folder}", f"--work-tree={ROOT}", "-c", "user.name=test", "-c", "user.email=test@lockgate.invalid"]
     run("git", "init", "--quiet", "--bare", "--initial-branch=main", folder)
     run(*git, "add", "clients", "package.json", ".gitignore", "LICENSE", "README.md", *RUST_WORKSPACE, cwd=ROOT)
@@ -101,17 +115,21 @@ class Installer:
         for name, text in re.findall(r"^`(\w+\.go)`:\n\n```go\n(.*?)```", page, re.DOTALL | re.MULTILINE):
             (folder / name).write_text(text)
         toolchain = build_go(self.projects).toolchain
-        # Go keeps a version in its cache for ever, so each run needs one of its own.
-        (released,) = re.findall(r"@(v\S+)", _find_commands("Go"))
-        version = f"{released}-test{time.time_ns()}"
-        for tag in (version, f"clients/go/{version}"):
-            run("git", f"--git-dir={self.repository}", "tag", "--no-sign", tag, "main")
-        self._shell(f"go mod init example\n{_find_commands('Go').replace(released, version)}", folder, toolchain)
+        self._shell(f"go mod init example\n{_find_commands('Go')}", folder, toolchain)
+        modules = self._shell("go list -m all", folder, toolchain)
+        expect_equal("OpenTelemetry is among the modules", "opentelemetry" in modules, False)
         sessions = re.findall(r"```console\n\$ (.*?)\n(.*?)```", page, re.DOTALL)
         expect_equal("the number of sessions", len(sessions), 2)
         for command, output in sessions:
             printed = self._shell(command, folder, toolchain)
             expect_equal(f"the output of {command}", re.sub(r"\d{16}", "fence", printed), re.sub(r"\d{16}", "fence", output))
+        self._check_go_tracing(folder, toolchain)
+
+    def _check_go_tracing(self, folder: Path, toolchain: Path) -> None:
+        page = (ROOT / "docs/start/client-packages.md").read_text()
+        [(command, line)] = re.findall(r"## Tracing\n.*?```sh\n(.*?)```.*?```go\n(.*?)```", page, re.DOTALL)
+        (folder / "traced.go").write_text(GO_TRACED_PROGRAM.replace("LINE", line))
+        self._shell(f"export GOPRIVATE=lockgate.invalid\n{command}go mod tidy\ngo vet traced.go", folder, toolchain)
 
 
 def check(cleanup: ExitStack, projects: Path, node: Node) -> None:

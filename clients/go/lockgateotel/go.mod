@@ -1,0 +1,10 @@
+module lockgate.invalid/lockgate.git/clients/go/lockgateotel
+
+go 1.27.0
+
+require (
+	go.opentelemetry.io/otel v1.48.0
+	go.opentelemetry.io/otel/trace v1.48.0
+)
+
+require github.com/cespare/xxhash/v2 v2.3.0 // indirect
