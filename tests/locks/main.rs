@@ -23,6 +23,7 @@ mod nodes;
 mod pipelines;
 mod queue;
 mod residue;
+mod rust_package;
 mod self_repair;
 mod set_acquires;
 mod set_nx;

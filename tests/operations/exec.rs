@@ -5,6 +5,7 @@ mod flags;
 mod leases;
 mod nodes;
 mod processes;
+mod reconnections;
 mod terminal;
 
 use lockgate_testkit::{Fixture, Reply, eventually, poll_until, tools};

@@ -106,6 +106,8 @@ impl Connection {
         let config = config.set_push_sender(push_sender);
         // Only RESP3 has the pushes that tell of a disconnect and of a shutdown.
         let settings = node.info.redis_settings().clone().set_protocol(ProtocolVersion::RESP3);
+        // The `redis` crate turns any error of its own `SELECT` into `ERR`, so the handshake selects the database.
+        let settings = settings.set_db(0);
         let tcp_settings = node.info.tcp_settings().clone().set_nodelay(true);
         let info = node.info.clone().set_redis_settings(settings).set_tcp_settings(tcp_settings);
         let connect = async {
@@ -366,7 +368,8 @@ impl Connection {
     }
 }
 
-/// Makes sure in one round trip that the server is a node of the right deployment, and learns what the user may do there.
+/// Selects the database, makes sure in the same round trip that the server is a node of the right deployment, and learns what the
+/// user may do there.
 async fn shake_hands(
     redis: &MultiplexedConnection,
     nodes: &Mutex<Directory>,
@@ -381,7 +384,9 @@ async fn shake_hands(
         true => redis.clone().send_packed_command(&command).await.and_then(Value::extract_error),
         false => Ok(Value::Nil),
     };
-    let (poll, list, _) = tokio::join!(
+    let db = node.info.redis_settings().db();
+    let (selected, poll, list, _) = tokio::join!(
+        send(db != 0, cmd("SELECT").arg(db).take()),
         send(polls, cmd("LOCK.POLL")),
         send(lists, cmd("LOCK.NODES")),
         send(role == Role::Regular, notifications)
@@ -390,6 +395,7 @@ async fn shake_hands(
     if !node.is_verified && !list.as_ref().is_ok_and(|list| nodes.lists_known_node(list)) {
         return Err(io::Error::other("it may belong to another deployment").into());
     }
+    selected?;
     match poll {
         Err(error) if error.code() == Some("NOPERM") => nodes.is_poll_denied = true,
         poll => drop(poll?),

@@ -1,18 +1,22 @@
 //! Leader election. The leadership is an exclusive lock, and the leader's value is its metadata.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use redis::{Value, cmd};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::connection::Role;
 use crate::error::{Error, ErrorKind};
+use crate::hold::state::Hold;
 use crate::holders::Holder;
 use crate::link::Link;
 use crate::lock::{Acquire, Lock};
 use crate::scope::Scope;
 use crate::session::RETRY_DELAY;
+use crate::work;
 
 /// The codes of the refusals that asking again cannot cure.
 const FINAL_CODES: [&str; 5] = ["ERR", "WRONGTYPE", "NOPERM", "NOAUTH", "WRONGPASS"];
@@ -43,7 +47,7 @@ impl Acquire {
             return Err(Error::new(ErrorKind::Invalid, "a leadership cannot be shared or counted"));
         }
         let mut campaign = self.meta(value).wait(Duration::MAX);
-        campaign.options.is_standby = true;
+        campaign.options.is_leadership = true;
         loop {
             let lock = match campaign.clone().await {
                 Ok(lock) => lock,
@@ -59,16 +63,34 @@ impl Acquire {
                 lock.lost().await;
                 sleep(lock.lease().length / 20).await;
             };
+            let watch = async {
+                join_all(lock.holds().iter().map(|hold| watch_holder(&campaign.scope, hold)).collect::<Vec<_>>()).await;
+                pending().await
+            };
             let result = tokio::select! {
                 biased;
                 () = overdue => None,
-                result = work(&lock) => lock.check().is_ok().then_some(result),
+                result = work::call(&mut work, &lock) => lock.check().is_ok().then_some(result),
+                () = watch => None,
             };
             // A loss that only the release finds does not undo a resignation.
             let _ = lock.release().await;
             if let Some(result) = result {
                 return Ok(result);
             }
+        }
+    }
+}
+
+/// The node reports the loss only of a lock that it renews. Any other is renewed at once if it seems to have another holder.
+async fn watch_holder(scope: &Arc<Scope>, hold: &Hold) {
+    if hold.options.is_bound() {
+        return;
+    }
+    let mut observer = Observer::new(scope, &hold.key);
+    while let Ok(leader) = observer.next().await {
+        if leader.map(|leader| leader.fence) != hold.granted().map(|grant| grant.fence) {
+            hold.suspicion.notify_one();
         }
     }
 }

@@ -101,6 +101,10 @@ impl Error {
         Error::new(ErrorKind::Timeout, format!("the lock '{key}' was not free in time"))
     }
 
+    pub(crate) fn cancelled(key: &str) -> Self {
+        Error::new(ErrorKind::Cancelled, format!("the wait for '{key}' was cancelled"))
+    }
+
     pub(crate) fn closed() -> Self {
         Error::new(ErrorKind::Cancelled, Loss::Closed.to_string())
     }
@@ -138,6 +142,12 @@ impl Error {
         first
     }
 
+    pub(crate) fn caused_by(mut self, cause: Error) -> Self {
+        self.message = format!("{}: {}", self.message, cause.message);
+        self.causes.extend(cause.causes);
+        self
+    }
+
     pub(crate) fn with_kind(self, kind: ErrorKind) -> Self {
         Error { kind, ..self }
     }
@@ -149,6 +159,11 @@ impl Error {
 
     pub(crate) fn is_transient(&self) -> bool {
         self.kind == ErrorKind::Unavailable
+    }
+
+    /// Whether a node has answered with an error that does not pass by itself. That of an unverified peer counts too.
+    pub(crate) fn has_lasting_cause(&self) -> bool {
+        self.node_errors().any(|(node, error)| !Error::from_node(node, error.clone()).is_transient())
     }
 
     pub(crate) fn is_denial(&self) -> bool {

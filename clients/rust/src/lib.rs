@@ -29,7 +29,9 @@ mod owner;
 mod reply;
 mod scope;
 mod session;
+mod spans;
 mod sync;
+mod work;
 
 pub use connection::Connector;
 pub use election::{Leader, Observer};

@@ -11,10 +11,12 @@ use redis::{Arg, Cmd, FromRedisValue, cmd};
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, ErrorKind, Loss};
-use crate::hold::state::{End, Entry, Grant, Hold, Lease};
+use crate::hold::entry::Entry;
+use crate::hold::state::{End, Grant, Hold, Lease};
 use crate::options::{Options, Priority};
 use crate::owner::{Owner, Turn};
 use crate::scope::{RELEASE_PATIENCE, Scope};
+use crate::spans::Spans;
 use crate::sync::sleep_until;
 
 /// A longer wait has no deadline, which spares the arithmetic on times an overflow.
@@ -43,7 +45,8 @@ impl Acquire {
         self
     }
 
-    /// The lease, 30 s by default. It is renewed while the lock is held, and bounds how long a crashed holder keeps it.
+    /// The lease, 30 s by default. It is renewed while the lock is held, and bounds how long a crashed holder or a suspended leader
+    /// keeps it.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.options.ttl = ttl;
         self
@@ -124,9 +127,27 @@ impl Acquire {
         }
     }
 
-    async fn take_all(&self) -> Result<Lock, Error> {
-        let options = Arc::new(self.options.clone());
+    async fn take_lock(&self) -> Result<Lock, Error> {
         let first_key = self.keys.first().ok_or_else(|| Error::new(ErrorKind::Invalid, "a lock needs a key"))?;
+        let called_at = Instant::now();
+        let mut spans = Spans::start_wait(|| self.scope.stored_key(first_key));
+        let entries = self.scope.while_open(self.take_all(first_key)).await.map_err(|error| error.with_key(first_key));
+        let entries = entries.inspect_err(|error| {
+            // A single try that finds the lock held has not failed.
+            if !(self.options.wait.is_zero() && error.kind() == ErrorKind::Timeout) {
+                spans.record_failure(error);
+            }
+        })?;
+        let holds: Vec<Arc<Hold>> = entries.iter().map(|entry| entry.hold.clone()).collect();
+        holds.iter().for_each(|hold| hold.start_max_hold(Instant::now()));
+        spans.start_hold(&holds[0].stored_key, holds[0].granted().map(|grant| grant.fence));
+        let lineage = std::iter::once(holds).chain(self.lineage.iter().cloned()).collect();
+        Ok(Lock { scope: self.scope.clone(), entries, lineage, waited: called_at.elapsed(), spans })
+    }
+
+    /// The entry of `first_key` comes first.
+    async fn take_all(&self, first_key: &str) -> Result<Vec<Entry>, Error> {
+        let options = Arc::new(self.options.clone());
         options.validate()?;
         let parent = self.lineage.first().map_or(&[][..], Vec::as_slice);
         find_loss(parent)?;
@@ -145,11 +166,7 @@ impl Acquire {
             let entry = self.take(key, &owner, &options, deadline).await.map_err(|error| error.with_key(key))?;
             entries.insert(if key == first_key { 0 } else { entries.len() }, entry);
         }
-        let holds: Vec<Arc<Hold>> = entries.iter().map(|entry| entry.0.clone()).collect();
-        find_loss(&holds)?;
-        holds.iter().for_each(|hold| hold.start_max_hold(Instant::now()));
-        let lineage = std::iter::once(holds).chain(self.lineage.iter().cloned()).collect();
-        Ok(Lock { scope: self.scope.clone(), entries, lineage })
+        find_loss(entries.iter().map(|entry| &entry.hold)).map(|()| entries)
     }
 
     async fn take(
@@ -159,9 +176,9 @@ impl Acquire {
         options: &Arc<Options>,
         deadline: Option<Instant>,
     ) -> Result<Entry, Error> {
-        if let Some(entry) = self.lineage.iter().flatten().filter(|hold| hold.key == key).find_map(Hold::enter) {
+        if let Some(entry) = self.lineage.iter().flatten().filter(|hold| hold.key == key).find_map(Entry::join) {
             let message = format!("the owner of the lock '{key}' already holds it in another mode");
-            let is_covered = entry.0.options.mode.covers(options.mode);
+            let is_covered = entry.hold.options.mode.covers(options.mode);
             return if is_covered { Ok(entry) } else { Err(Error::new(ErrorKind::Deadlock, message)) };
         }
         if options.wait.is_zero() {
@@ -169,7 +186,7 @@ impl Acquire {
         }
         let turn = self.take_turn(key, owner.clone(), deadline).await?;
         let entry = self.scope.start_hold(key, turn, options, deadline);
-        entry.0.settled().await.map(|()| entry)
+        entry.hold.settled().await.map(|()| entry)
     }
 
     /// Waits for the other calls through the same lock that want `key`. A new owner would hide real deadlocks, and cause false ones.
@@ -204,15 +221,12 @@ impl IntoFuture for Acquire {
     type IntoFuture = BoxFuture<'static, Result<Lock, Error>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move {
-            let result = self.scope.while_open(self.take_all()).await;
-            result.map_err(|error| self.keys.first().into_iter().fold(error, |error, key| error.with_key(key)))
-        })
+        Box::pin(async move { self.take_lock().await })
     }
 }
 
-fn find_loss(holds: &[Arc<Hold>]) -> Result<(), Error> {
-    holds.iter().find_map(|hold| Some(Error::lost(&hold.key, hold.loss()?))).map_or(Ok(()), Err)
+fn find_loss<'a>(holds: impl IntoIterator<Item = &'a Arc<Hold>>) -> Result<(), Error> {
+    holds.into_iter().find_map(|hold| Some(hold.to_error(hold.loss()?))).map_or(Ok(()), Err)
 }
 
 /// A held lock. It is renewed until it is [released](Self::release) or dropped.
@@ -224,6 +238,8 @@ pub struct Lock {
     entries: Vec<Entry>,
     /// As in [`Acquire`], starting with this lock's own holds.
     lineage: Vec<Vec<Arc<Hold>>>,
+    waited: Duration,
+    spans: Spans,
 }
 
 impl Lock {
@@ -246,6 +262,11 @@ impl Lock {
         self.holds().iter().filter_map(|hold| Some((hold.key.as_str(), hold.granted()?.fence)))
     }
 
+    /// The time from the call to the grant.
+    pub fn waited(&self) -> Duration {
+        self.waited
+    }
+
     /// The latest lease that a node has confirmed.
     pub fn lease(&self) -> Lease {
         self.grant().lease
@@ -256,9 +277,14 @@ impl Lock {
         self.holds()[0].renewed(known).await
     }
 
+    /// Ends when a node has refused to renew the latest lease, as after a change of the password. The package goes on trying.
+    pub async fn renewal_refused(&self) -> Error {
+        self.holds()[0].renewal_refused().await
+    }
+
     /// Ends when the lock is lost. Run it in a `select!` beside the work.
     pub async fn lost(&self) -> Error {
-        let losses = self.holds().iter().map(|hold| hold.lost().map(|loss| Error::lost(&hold.key, loss)).boxed());
+        let losses = self.holds().iter().map(|hold| hold.lost().map(|loss| hold.to_error(loss)).boxed());
         select_all(losses).await.0
     }
 
@@ -342,18 +368,28 @@ impl Lock {
 
     /// Returns the ends of the holds that have no other user.
     async fn end_within(mut self, patience: Duration) -> Result<Vec<End>, Error> {
-        self.entries.clear();
+        self.entries.iter_mut().for_each(Entry::leave);
         let ending = self.holds().iter().filter(|hold| !hold.has_users()).map(|hold| hold.ended());
         let ends = timeout(patience, join_all(ending)).await.unwrap_or_else(|_| vec![End::Unconfirmed]);
         self.check().map(|()| ends)
     }
 
-    fn holds(&self) -> &[Arc<Hold>] {
+    pub(crate) fn holds(&self) -> &[Arc<Hold>] {
         &self.lineage[0]
     }
 
     fn grant(&self) -> Grant {
         self.holds()[0].granted().expect("a lock has only granted holds")
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        if self.spans.is_recorded()
+            && let Err(loss) = self.check()
+        {
+            self.spans.record_failure(&loss);
+        }
     }
 }
 

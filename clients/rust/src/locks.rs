@@ -44,6 +44,8 @@ impl Locks {
     ///
     /// If `work` returns while it leads, that resigns, and this returns its result. If the leadership is lost, [`Lock::lost`] tells
     /// `work`, which is dropped unless it ends within a twentieth of the lease. The campaign then starts again.
+    ///
+    /// Only this process renews the leadership, which thus ends within its `ttl` if the process is suspended or its runtime is blocked.
     pub async fn lead<T>(
         &self,
         key: impl Into<String>,

@@ -64,7 +64,8 @@ pub(crate) struct Options {
     pub meta: Option<String>,
     pub owner: Option<String>,
     pub is_ephemeral: bool,
-    pub is_standby: bool,
+    /// The wait is a candidate's, and the lock lasts only for as long as this process renews it.
+    pub is_leadership: bool,
 }
 
 impl Default for Options {
@@ -81,12 +82,23 @@ impl Default for Options {
             meta: None,
             owner: None,
             is_ephemeral: false,
-            is_standby: false,
+            is_leadership: false,
         }
     }
 }
 
 impl Options {
+    /// Whether the node renews the lock for a connection. It ends such a lock at that connection's `MAXHOLD` even after the holder has
+    /// moved to another, so a leadership is bound only if it is to end with its connection anyway.
+    pub fn is_bound(&self) -> bool {
+        self.is_ephemeral || !self.is_leadership
+    }
+
+    /// The time from the start of a lease to its renewal. A leader's leaves room for a pause of a third of the lease, and to reconnect.
+    pub fn renewal_delay(&self, lease: Duration) -> Duration {
+        self.renew_every.min(lease / if self.is_leadership { 5 } else { 3 })
+    }
+
     /// Checks the times that the package computes with. The server checks the other options.
     pub fn validate(&self) -> Result<(), Error> {
         let times = [

@@ -1,20 +1,22 @@
 //! Owner names, and the turns that the calls with one name take on a key.
 
 use std::collections::{HashMap, HashSet};
-use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, Weak};
 
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 use crate::sync::Mutex;
 
-/// A name that no other owner has: `HOST:PID:RANDOM:COUNTER`.
+/// A name that no other owner has: `HOST:PID:RANDOM`.
+///
+/// Every part comes from the system at each call, so copies of one process image differ.
+///
+/// # Panics
+///
+/// If the system has no source of random numbers.
 pub fn unique_owner() -> String {
-    static HOST_AND_RANDOM: LazyLock<(String, u64)> = LazyLock::new(|| (host_name(), RandomState::new().hash_one(())));
-    static COUNTER: AtomicU64 = AtomicU64::new(1);
-    let (host, random) = &*HOST_AND_RANDOM;
-    format!("{host}:{}:{random:016x}:{}", std::process::id(), COUNTER.fetch_add(1, Ordering::Relaxed))
+    let random = getrandom::u64().expect("the system has random numbers");
+    format!("{}:{}:{random:016x}", host_name(), std::process::id())
 }
 
 #[cfg(unix)]

@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, Loss};
-use crate::hold::state::{Entry, Hold};
+use crate::hold::entry::Entry;
+use crate::hold::state::Hold;
 use crate::link::{Link, NODE_PATIENCE};
 use crate::options::Options;
 use crate::owner::{Owner, Turn, unique_owner};
@@ -56,9 +57,9 @@ impl Scope {
         options: &Arc<Options>,
         deadline: Option<Instant>,
     ) -> Entry {
-        let entry = Hold::create(key, self.stored_key(key), owner, options.clone(), self.session.clone());
+        let entry = Entry::first(Hold::new(key, self.stored_key(key), owner, options.clone(), self.session.clone()));
         let scope = self.clone();
-        let hold = entry.0.clone();
+        let hold = entry.hold.clone();
         self.holds.lock().entry(hold.stored_key.clone()).or_default().push(Arc::downgrade(&hold));
         let task = crate::hold::run(hold.clone(), turn, deadline);
         let forget = OnDrop(move || scope.forget(&hold));

@@ -108,7 +108,7 @@ impl Driver {
             let id = text(&fields["id"]);
             let block = async {
                 let lock = with_options(call, &fields["options"]).await?;
-                emit(id, "held", json!({ "fence": lock.fence(), "owner": lock.owner() }));
+                emit(id, "held", describe_grant(&lock));
                 let report_loss = async {
                     lock.lost().await;
                     emit(id, "lost", json!({}));
@@ -130,7 +130,7 @@ impl Driver {
         let id = text(&fields["id"]).to_owned();
         let call = with_options(self.locks.acquire(text(&fields["key"])), &fields["options"]);
         let terms = call.lead(text(&fields["value"]).to_owned(), async move |lock: &Lock| {
-            emit(&id, "held", json!({ "fence": lock.fence(), "owner": lock.owner() }));
+            emit(&id, "held", describe_grant(lock));
             tokio::select! {
                 biased;
                 _ = lock.lost() => emit(&id, "lost", json!({})),
@@ -219,6 +219,10 @@ async fn finish(id: &str, cancelled: oneshot::Receiver<()>, block: impl Future<O
         result = block => describe(result),
     };
     emit(id, "done", end);
+}
+
+fn describe_grant(lock: &Lock) -> Value {
+    json!({ "fence": lock.fence(), "owner": lock.owner(), "waited": lock.waited().as_secs_f64() })
 }
 
 /// Gives an error the name that it has in Python.

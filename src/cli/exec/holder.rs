@@ -34,8 +34,12 @@ pub(super) enum SupervisorEvent {
     ChildExited,
     WrapperDied,
     NotAcquired(AcquireError),
-    Acquired { fence: u64 },
+    Acquired {
+        fence: u64,
+    },
     Confirmed(ConfirmedLease),
+    /// A node has refused to renew the latest confirmed lease, for this reason.
+    RenewalRefused(String),
     Lost(LockLoss),
     Released(ReleaseOutcome),
 }
@@ -142,6 +146,10 @@ impl Holder {
         let retry_until = Instant::now() + RECONNECT_GRACE;
         loop {
             let Err(error) = self.locks.connect().await else { return Ok(()) };
+            // The address is right, and only the upstream cannot select the database yet.
+            if matches!(error.code(), Some("BUSY" | "LOADING")) {
+                return Ok(());
+            }
             let may_pass = error.node_errors().any(|(_, cause)| is_timeout_or_disconnect(&to_io_error(cause)));
             if !may_pass || Instant::now() >= retry_until {
                 return Err(self.explain(&error));
@@ -172,18 +180,32 @@ impl Holder {
             let length = lease.length.min(self.options.ttl);
             duration = duration.max(length);
             send(SupervisorEvent::Confirmed(ConfirmedLease { duration, ends_at: lease.start.into_std() + length }));
+            let report_refusal = async {
+                send(SupervisorEvent::RenewalRefused(self.explain_refusal(&lock.renewal_refused().await)));
+                std::future::pending().await
+            };
             tokio::select! {
                 biased;
                 error = lock.lost() => break error,
                 renewed = lock.renewed(lease) => lease = renewed,
+                () = report_refusal => {}
             }
         };
         send(SupervisorEvent::Lost(match error.kind() {
             ErrorKind::Lost(loss @ Loss::Revoked) => LockLoss::Revoked(loss.to_string()),
-            ErrorKind::Lost(loss) => LockLoss::Expired(loss.to_string()),
-            _ => LockLoss::Expired(error.to_string()),
+            ErrorKind::Lost(loss) if error.code().is_none() => LockLoss::Expired(loss.to_string()),
+            _ => LockLoss::Expired(self.explain_refusal(&error)),
         }));
         std::future::pending().await
+    }
+
+    /// Leaves out the nodes that have not answered.
+    fn explain_refusal(&self, error: &Error) -> String {
+        let refusal = error.node_errors().find(|(_, cause)| cause.code().is_some()).map(|(address, cause)| {
+            let node = self.nodes.find_node(address);
+            node.explain_error(&node.add_login_hint(to_io_error(cause)))
+        });
+        format!("its lease cannot be renewed: {}", refusal.unwrap_or_else(|| error.to_string()))
     }
 
     fn explain(&self, error: &Error) -> AcquireError {

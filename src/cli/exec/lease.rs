@@ -71,6 +71,8 @@ pub(super) enum ChildProcessAction {
 pub(super) struct KillSchedule {
     grace_period: Duration,
     pub lease: ConfirmedLease,
+    /// Why a node has refused to renew `lease`, if one has.
+    pub renewal_refusal: Option<String>,
     /// When the grace period between SIGTERM and SIGKILL started.
     grace_started_at: Option<Instant>,
     /// Why the lock was first lost, if it was. A later confirmation of the lease does not clear this.
@@ -79,7 +81,7 @@ pub(super) struct KillSchedule {
 
 impl KillSchedule {
     pub fn new(lease: ConfirmedLease, grace_period: Duration) -> Self {
-        KillSchedule { grace_period, lease, grace_started_at: None, lock_loss: None }
+        KillSchedule { grace_period, lease, renewal_refusal: None, grace_started_at: None, lock_loss: None }
     }
 
     /// Starts the grace period between SIGTERM and SIGKILL, unless it is already running.
@@ -114,7 +116,7 @@ impl KillSchedule {
     fn stop_if_lease_ending(&mut self, now: Instant) {
         if self.lock_loss.is_none() && self.lease.sigterm_deadline(self.grace_period) <= now {
             let reason = "its lease is about to end: Lockgate or its upstream does not answer, or max_hold is reached";
-            self.lock_loss = Some(LockLoss::Unrenewed(reason.to_owned()));
+            self.lock_loss = Some(LockLoss::Unrenewed(self.renewal_refusal.as_deref().unwrap_or(reason).to_owned()));
             self.start_grace_period(now);
         }
     }

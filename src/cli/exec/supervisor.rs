@@ -231,7 +231,8 @@ impl JobSupervisor {
                 match event {
                     SupervisorEvent::Signal(received) => job.forward_signal(received),
                     SupervisorEvent::WrapperDied => schedule.start_grace_period(Instant::now()),
-                    SupervisorEvent::Confirmed(lease) => schedule.lease = lease,
+                    SupervisorEvent::Confirmed(lease) => (schedule.lease, schedule.renewal_refusal) = (lease, None),
+                    SupervisorEvent::RenewalRefused(reason) => schedule.renewal_refusal = Some(reason),
                     SupervisorEvent::Lost(loss) => schedule.record_lock_loss(loss, Instant::now()),
                     _ => {}
                 }

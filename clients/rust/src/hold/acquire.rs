@@ -28,13 +28,15 @@ pub(super) struct Wait<'a> {
     deadline: Option<Instant>,
     /// The fence of the latest grant, which has to be released even if the wait fails.
     pub fence: Option<u64>,
-    /// When a request last had an unknown outcome. It may have been granted, or may still run.
-    pub doubted_at: Option<Instant>,
+    /// A request has had an unknown outcome, and may have been granted.
+    pub is_in_doubt: bool,
+    /// When a request last got no reply, and so may still run.
+    unanswered_at: Option<Instant>,
 }
 
 impl<'a> Wait<'a> {
     pub fn new(hold: &'a Hold, link: &'a mut Link, deadline: Option<Instant>) -> Self {
-        Wait { hold, link, deadline, fence: None, doubted_at: None }
+        Wait { hold, link, deadline, fence: None, is_in_doubt: false, unanswered_at: None }
     }
 
     pub async fn run(&mut self) -> Result<Lease, Error> {
@@ -47,7 +49,7 @@ impl<'a> Wait<'a> {
             let resume_at = match result {
                 Ok(Some(lease)) => return Ok(lease),
                 Err(error) if error.is_transient() => {
-                    self.doubt_if(self.link.sent_count > sent_before);
+                    self.is_in_doubt |= self.link.sent_count > sent_before;
                     if is_past(RETRY_GRACE) {
                         return Err(error);
                     }
@@ -81,9 +83,8 @@ impl<'a> Wait<'a> {
         };
         self.fence = Some(fence);
         // After a wait the lease may be nearly over, and `at_least` is a promise about all of it.
-        let wanted = self.hold.max_hold_left().into_iter().fold(self.hold.ttl(), Duration::min);
-        let is_stale =
-            lease.time_at(1.0) <= Instant::now() + wanted.mul_f64(0.75) || !self.hold.options.at_least.is_zero();
+        let is_stale = lease.time_at(1.0) <= Instant::now() + self.hold.ttl().mul_f64(0.75)
+            || !self.hold.options.at_least.is_zero();
         if (is_private || value == Value::Int(0)) && is_stale && self.hold.has_users() {
             match renew(self.hold, self.link, (fence, lease), NODE_PATIENCE).await? {
                 Some(renewed) => lease = renewed,
@@ -117,13 +118,17 @@ impl<'a> Wait<'a> {
             drop(turn);
             return self.request_blocking().await;
         }
-        let command = || build_request(hold, deadline, WAIT_MAX, true);
-        if hold.options.is_ephemeral {
-            return self.link.send(&connection, command()).await.map(Some);
-        }
+        let command = || build_request(hold, time_left(deadline, WAIT_MAX), true);
         let sent_before = self.link.sent_count;
-        let reply = self.link.call(command, NODE_PATIENCE).await;
-        self.doubt_if(self.link.sent_count > sent_before + 1);
+        let reply = match hold.options.is_ephemeral {
+            true => self.link.send(&connection, command()).await,
+            false => self.link.call(command, NODE_PATIENCE).await,
+        };
+        let reply_count = usize::from(reply.as_ref().map_or_else(|error| error.code().is_some(), |_| true));
+        if self.link.sent_count > sent_before + reply_count {
+            self.is_in_doubt = true;
+            self.unanswered_at = Some(Instant::now());
+        }
         reply.map(Some)
     }
 
@@ -134,14 +139,22 @@ impl<'a> Wait<'a> {
             Some(home) => home,
             None => self.hold.session.connect(Role::Private).await?,
         };
-        let command = build_request(self.hold, self.deadline, BLOCKING_WAIT_MAX, false);
+        let wait = time_left(self.deadline, BLOCKING_WAIT_MAX);
+        let command = build_request(self.hold, wait, false);
         let reply = tokio::select! {
             reply = self.link.send(&connection, command) => reply.map(Some),
             () = self.hold.abandoned() => Ok(None),
         };
-        if !matches!(reply, Ok(Some(_))) {
-            self.doubt_if(reply.is_ok());
+        let Ok(Some(Reply { value, sent_at, .. })) = &reply else {
+            self.is_in_doubt |= reply.is_ok();
+            self.unanswered_at = Some(Instant::now());
             connection.close();
+            return reply;
+        };
+        // The reply to a cancelled wait differs from that to a timeout only in its time.
+        let is_early = *value == Value::Nil && sent_at.elapsed() < wait.mul_f64(0.99);
+        if is_early && !self.may_be_displaced() && !self.is_queuing_off(&connection).await {
+            return Err(Error::cancelled(&self.hold.key));
         }
         reply
     }
@@ -162,20 +175,20 @@ impl<'a> Wait<'a> {
                 self.hold.session.report_failure(&outcome.connection, &error);
                 Err(error)
             }
-            ("cancelled", _) if self.hold.has_users() && !self.may_be_displaced() && !self.is_queuing_off().await => {
-                Err(Error::new(ErrorKind::Cancelled, format!("the wait for '{}' was cancelled", self.hold.key)))
+            ("cancelled", _)
+                if self.hold.has_users()
+                    && !self.may_be_displaced()
+                    && !self.is_queuing_off(&outcome.connection).await =>
+            {
+                Err(Error::cancelled(&self.hold.key))
             }
             _ => Ok(None),
         }
     }
 
-    fn doubt_if(&mut self, is_in_doubt: bool) {
-        self.doubted_at = is_in_doubt.then(Instant::now).or(self.doubted_at);
-    }
-
     /// A copy of the request that runs later takes over its place in the queue, which looks like `LOCK.CANCEL`.
     fn may_be_displaced(&self) -> bool {
-        self.link.has_stragglers() || self.doubted_at.is_some_and(|at| at.elapsed() < LATE_COPY_TIME)
+        self.link.has_stragglers() || self.unanswered_at.is_some_and(|at| at.elapsed() < LATE_COPY_TIME)
     }
 
     /// Leaves the queue, and follows the request to its outcome, because that may be a grant.
@@ -187,9 +200,8 @@ impl<'a> Wait<'a> {
     }
 
     /// Whether the node is in the mode `off`, in which it ends every wait as `LOCK.CANCEL` does.
-    async fn is_queuing_off(&mut self) -> bool {
-        let Some(home) = self.link.home_connection() else { return false };
-        let health = self.link.send(&home, cmd("LOCK.HEALTH")).await;
+    async fn is_queuing_off(&mut self, connection: &Arc<Connection>) -> bool {
+        let health = self.link.send(connection, cmd("LOCK.HEALTH")).await;
         health.is_ok_and(|health| health.value.field("mode").text().as_deref() == Some("off"))
     }
 }
@@ -204,13 +216,16 @@ async fn next_wait_outcome(link: &mut Link) -> Result<Outcome, Error> {
     }
 }
 
-fn build_request(hold: &Hold, deadline: Option<Instant>, wait_max: Duration, is_async: bool) -> Cmd {
-    let wait = deadline.map_or(wait_max, |deadline| deadline.saturating_duration_since(Instant::now()).min(wait_max));
+fn time_left(deadline: Option<Instant>, longest: Duration) -> Duration {
+    deadline.map_or(longest, |deadline| deadline.saturating_duration_since(Instant::now()).min(longest))
+}
+
+fn build_request(hold: &Hold, wait: Duration, is_async: bool) -> Cmd {
     let mut command = hold.lease_command(hold.ttl());
     let options = &hold.options;
     if !wait.is_zero() {
         command.arg("WAIT").arg(to_millis(wait)).arg(is_async.then_some("ASYNC"));
-        command.arg(options.is_standby.then_some("STANDBY"));
+        command.arg(options.is_leadership.then_some("STANDBY"));
     }
     command.arg(options.priority.map(|priority| ("PRIORITY", priority as u32)));
     command.arg(options.meta.as_ref().map(|meta| ("META", meta)));

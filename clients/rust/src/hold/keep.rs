@@ -1,4 +1,5 @@
-//! Renews a lease until the hold ends. The node does that too, but only a reply tells this process that the lock is still held.
+//! Renews a lease until the hold ends. The node does that too, except for a leadership, but only a reply tells this process that
+//! the lock is still held.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -53,8 +54,8 @@ async fn renew_until_lost(hold: &Hold, link: &mut Link) -> Loss {
     let mut retry_at = None;
     loop {
         let Grant { fence, lease, .. } = hold.granted().expect("only a granted lock is kept");
-        let renew_at = retry_at.unwrap_or(lease.start + (lease.length / 3).min(hold.options.renew_every));
-        let check_at = check_every.map(|interval| Instant::now() + interval).filter(|at| *at < renew_at);
+        let renew_at = retry_at.unwrap_or(lease.start + hold.options.renewal_delay(lease.length));
+        let mut check_at = check_every.map(|interval| Instant::now() + interval).filter(|at| *at < renew_at);
         let patience = NODE_PATIENCE.min(lease.length / 10);
         tokio::select! {
             biased;
@@ -63,6 +64,7 @@ async fn renew_until_lost(hold: &Hold, link: &mut Link) -> Loss {
                 Ok(None) => continue,
                 Err(_) => link.home = None,
             },
+            () = hold.suspicion.notified() => check_at = None,
             () = sleep_until(check_at.unwrap_or(renew_at)) => {}
         }
         if check_at.is_some() && link.home.is_some() {
@@ -82,6 +84,9 @@ async fn renew_until_lost(hold: &Hold, link: &mut Link) -> Loss {
             Err(error) => {
                 if retry_at.replace(Instant::now() + RETRY_DELAY).is_none() {
                     tracing::warn!("the lock '{}' could not be renewed, which is tried again: {error}", hold.key);
+                }
+                if error.has_lasting_cause() {
+                    hold.refuse_renewal(error);
                 }
             }
         }
@@ -107,19 +112,24 @@ pub(super) async fn renew(
     let resume = || hold.lease_command(hold.ttl()).arg("FENCE").arg(fence).take();
     let extend =
         || hold.command("LOCK.EXTEND").arg(to_millis(hold.ttl())).arg("FENCE").arg(fence).arg("WITHTTL").take();
-    let reply = match link.home_connection() {
-        _ if !hold.options.is_ephemeral => link.call(resume, patience).await,
-        // Only its own connection can move the node's deadline for it.
-        Some(home) if hold.options.max_hold.is_some() => link.send(&home, resume()).await,
-        _ => link.call(extend, patience).await,
-    };
+    let is_resumed = hold.options.is_bound() && !hold.options.is_ephemeral;
+    let mut reply = if is_resumed { link.call(resume, patience).await } else { link.call(extend, patience).await };
+    // Only its own connection can move the node's deadline for an ephemeral lock. A reply that is overdue would end that connection, and
+    // so the extension has first shown that the upstream answers.
+    if hold.options.is_ephemeral
+        && hold.renewal_limit().is_some()
+        && reply.as_ref().is_ok_and(|reply| parse_lease(&reply.value).is_some())
+        && let Some(home) = link.home_connection()
+    {
+        reply = link.send(&home, resume()).await;
+    }
     let reply = match reply {
         Err(error) if error.shows_data() => return Ok(None),
         reply => reply?,
     };
     if !hold.options.is_ephemeral {
         // The earlier connection may still be open, and then ends the lock by the `MAXHOLD` that came with `lease`.
-        if link.home_connection().is_none_or(|home| !Arc::ptr_eq(&home, &reply.attachment.connection)) {
+        if is_resumed && link.home_connection().is_none_or(|home| !Arc::ptr_eq(&home, &reply.attachment.connection)) {
             hold.start_max_hold(lease.start);
         }
         link.home = Some(reply.attachment);

@@ -2,9 +2,11 @@
 //! dropped future nor a busy holder can leave a lock behind or let it expire.
 
 mod acquire;
+pub(crate) mod entry;
 mod keep;
 mod release;
 pub(crate) mod state;
+mod sweeper;
 
 use std::sync::Arc;
 
@@ -28,7 +30,7 @@ pub(crate) async fn run(hold: Arc<Hold>, turn: Turn, deadline: Option<Instant>) 
     let mut wait = acquire::Wait::new(&hold, &mut link, deadline);
     let result = wait.run().await;
     let fence = wait.fence;
-    let is_in_doubt = wait.doubted_at.is_some();
+    let is_in_doubt = wait.is_in_doubt;
     match result {
         Ok(lease) => {
             hold.grant(fence.unwrap_or_default(), lease);

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{Cmd, cmd};
-use tokio::sync::watch;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::error::{Error, Loss};
@@ -56,9 +57,13 @@ struct State {
     grant: Option<Grant>,
     refusal: Option<Error>,
     loss: Option<Loss>,
+    /// Why a node has refused to renew the present lease.
+    renewal_refusal: Option<Error>,
     max_hold_ends_at: Option<Instant>,
     /// Set if the lock is to expire instead of being released.
     expires_at: Option<Instant>,
+    /// The lock was released from outside of its runtime, so its task finds it gone.
+    is_swept: bool,
     end: Option<End>,
 }
 
@@ -81,40 +86,35 @@ pub(crate) struct Hold {
     pub owner: Arc<Owner>,
     pub options: Arc<Options>,
     pub session: Arc<Session>,
+    /// The runtime of the hold's task.
+    pub runtime: Handle,
+    /// Has the lease renewed before its time, to find out whether the lock is still held.
+    pub suspicion: Notify,
     state: watch::Sender<State>,
 }
 
-/// One user's share in a hold. The lock is given up when the last one is dropped.
-pub(crate) struct Entry(pub Arc<Hold>);
-
-impl Drop for Entry {
-    fn drop(&mut self) {
-        self.0.loss();
-        self.0.state.send_modify(|state| state.user_count -= 1);
-    }
-}
-
 impl Hold {
-    pub fn create(
-        key: &str,
-        stored_key: String,
-        owner: Arc<Owner>,
-        options: Arc<Options>,
-        session: Arc<Session>,
-    ) -> Entry {
+    /// The hold starts with one user.
+    pub fn new(key: &str, stored_key: String, owner: Arc<Owner>, options: Arc<Options>, session: Arc<Session>) -> Self {
         let state = watch::Sender::new(State { user_count: 1, ..State::default() });
-        Entry(Arc::new(Hold { key: key.to_owned(), stored_key, owner, options, session, state }))
+        let runtime = Handle::current();
+        Hold { key: key.to_owned(), stored_key, owner, options, session, runtime, suspicion: Notify::new(), state }
     }
 
     /// Adds a user, unless the lock has been given up.
-    pub fn enter(self: &Arc<Self>) -> Option<Entry> {
+    pub fn add_user(&self) -> bool {
         let mut is_entered = false;
         self.state.send_if_modified(|state| {
             is_entered = state.user_count > 0;
             state.user_count += usize::from(is_entered);
             false
         });
-        is_entered.then(|| Entry(self.clone()))
+        is_entered
+    }
+
+    pub fn remove_user(&self) {
+        self.loss();
+        self.state.send_modify(|state| state.user_count -= 1);
     }
 
     pub fn has_users(&self) -> bool {
@@ -144,7 +144,18 @@ impl Hold {
     /// A lease that arrives too late does not undo the loss.
     pub fn renew(&self, lease: Lease) {
         self.loss();
-        self.state.send_modify(|state| state.grant = state.grant.map(|grant| Grant { lease, ..grant }));
+        self.state.send_modify(|state| {
+            state.grant = state.grant.map(|grant| Grant { lease, ..grant });
+            state.renewal_refusal = None;
+        });
+    }
+
+    pub fn refuse_renewal(&self, error: Error) {
+        self.state.send_modify(|state| state.renewal_refusal = Some(error));
+    }
+
+    pub async fn renewal_refused(&self) -> Error {
+        self.wait_for(|state| state.renewal_refusal.clone()).await
     }
 
     pub async fn renewed(&self, known: Lease) -> Lease {
@@ -179,8 +190,13 @@ impl Hold {
             is_new
         });
         if is_new {
-            tracing::warn!("{}", Error::lost(&self.key, loss));
+            tracing::warn!("{}", self.to_error(loss));
         }
+    }
+
+    pub fn to_error(&self, loss: Loss) -> Error {
+        let refusal = self.state.borrow().renewal_refusal.clone().filter(|_| loss == Loss::Expired);
+        refusal.into_iter().fold(Error::lost(&self.key, loss), Error::caused_by)
     }
 
     /// Timers are late while the runtime is blocked, so whoever depends on the lease reads the clock.
@@ -215,6 +231,20 @@ impl Hold {
         state.expires_at.filter(|at| state.loss.is_none() && *at > Instant::now())
     }
 
+    pub fn mark_swept(&self) {
+        self.state.send_modify(|state| state.is_swept = true);
+    }
+
+    pub fn is_swept(&self) -> bool {
+        self.state.borrow().is_swept
+    }
+
+    /// Whether the task has yet to release the lock or to leave its queue, although nobody wants the lock any more.
+    pub fn owes_release(&self) -> bool {
+        let state = self.state.borrow();
+        state.user_count == 0 && state.end.is_none() && state.expires_at.is_none()
+    }
+
     pub fn finish(&self, end: End) {
         self.state.send_modify(|state| state.end = Some(end));
     }
@@ -230,11 +260,17 @@ impl Hold {
     /// The lease to ask for now.
     pub fn ttl(&self) -> Duration {
         let held = self.granted().map_or(Duration::ZERO, |grant| grant.arrived_at.elapsed());
-        self.options.ttl.max(self.options.at_least.saturating_sub(held))
+        let ttl = self.options.ttl.max(self.options.at_least.saturating_sub(held));
+        self.max_hold_left().into_iter().fold(ttl, Duration::min)
     }
 
-    /// How long from now the node may keep the lock, even if this process is suspended.
-    pub fn max_hold_left(&self) -> Option<Duration> {
+    /// How long from now the node may renew a bound lock, even if this process is suspended.
+    pub fn renewal_limit(&self) -> Option<Duration> {
+        if self.options.is_leadership { Some(self.ttl()) } else { self.max_hold_left() }
+    }
+
+    /// The rest of the maximum hold time, with the time for the work to stop.
+    fn max_hold_left(&self) -> Option<Duration> {
         let counted = self.state.borrow().max_hold_ends_at.map(|at| at.saturating_duration_since(Instant::now()));
         Some(counted.or(self.options.max_hold)? + self.options.ttl / 10)
     }
@@ -249,9 +285,11 @@ impl Hold {
     /// `LOCK.ACQUIRE` with the options that a request and a renewal share.
     pub fn lease_command(&self, ttl: Duration) -> Cmd {
         let mut command = self.command("LOCK.ACQUIRE");
-        let binding = if self.options.is_ephemeral { "EPHEMERAL" } else { "KEEPALIVE" };
-        command.arg("TTL").arg(to_millis(ttl)).arg(binding).arg("WITHTTL");
-        command.arg(self.max_hold_left().map(|left| ("MAXHOLD", to_millis(left))));
+        command.arg("TTL").arg(to_millis(ttl)).arg("WITHTTL");
+        if self.options.is_bound() {
+            command.arg(if self.options.is_ephemeral { "EPHEMERAL" } else { "KEEPALIVE" });
+            command.arg(self.renewal_limit().map(|left| ("MAXHOLD", to_millis(left))));
+        }
         command
     }
 
