@@ -14,7 +14,7 @@ for file in /proc/[0-9]*/cmdline; do
         case ${words[at]} in
             --config=* | --listen=*) flags+=("${words[at]}") ;;
             --config | --listen) flags+=("${words[at]}" "${words[++at]:-}") ;;
-            --admin | --fair | --upstream) ((++at)) ;;
+            --admin | --default-db | --fair | --upstream) ((++at)) ;;
             serve | -*) ;;
             *) command=${words[at]}; break ;;
         esac

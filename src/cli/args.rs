@@ -1,15 +1,17 @@
 //! The command line.
 
 use std::ffi::OsString;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use super::point_in_time::PointInTime;
 use lockgate_config::units;
+use lockgate_core::domain::owner_matches;
 use lockgate_core::mode::LIMIT_MAX;
 
 /// The `--version` text. `build.rs` supplies the commit.
@@ -19,6 +21,8 @@ const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"
 pub(super) const EXEC_CHILD_SUBCOMMAND: &str = "exec-command";
 /// `EX_TEMPFAIL` from sysexits.h.
 const EXIT_WAIT_TIMED_OUT: u8 = 75;
+/// A century. flock takes any number of seconds, and scripts give a huge one to wait without an end.
+const WAIT_MAX_S: f64 = 3_153_600_000.0;
 
 /// A Redis proxy that gives locks queues, priorities and fencing tokens, and forwards all other commands.
 #[derive(Parser)]
@@ -26,23 +30,28 @@ const EXIT_WAIT_TIMED_OUT: u8 = 75;
 pub(super) struct CliArgs {
     #[command(subcommand)]
     pub command: Option<CliCommand>,
+}
+
+// The flags that override the configuration. `config_flags` adds them to the program and to each subcommand.
+#[derive(Args)]
+pub(super) struct ConfigArgs {
     /// The configuration file (TOML) [env: LOCKGATE_CONFIG]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Where clients connect: host:port, or unix:///path [default: 127.0.0.1:7379]
-    #[arg(long, global = true, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR")]
     pub listen: Option<String>,
     /// The admin HTTP server: host:port, or "off" [default: 127.0.0.1:7380]
-    #[arg(long, global = true, value_name = "ADDR|off")]
+    #[arg(long, value_name = "ADDR|off")]
     pub admin: Option<String>,
     /// The upstream: redis://, rediss://, redis-sentinel://, redis-cluster://, redis-quorum://, unix:///path or embedded [default: embedded]
-    #[arg(long, global = true, value_name = "URL")]
+    #[arg(long, value_name = "URL")]
     pub upstream: Option<String>,
     /// The database of clients that send no SELECT; required if the upstream's URL names another than 0 [default: 0]
-    #[arg(long, global = true, value_name = "N")]
+    #[arg(long, value_name = "N")]
     pub default_db: Option<String>,
     /// Serve clients that retry a lock on these keys in order of arrival, such as '*'; can be repeated
-    #[arg(long, global = true, value_name = "GLOB")]
+    #[arg(long, value_name = "GLOB")]
     pub fair: Vec<String>,
 }
 
@@ -80,9 +89,9 @@ pub(super) enum CliCommand {
     },
     /// Show a live view of locks and queues; without a terminal, print one table
     Top {
-        /// Refresh interval
-        #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
-        every: Duration,
+        /// Refresh interval of the live view [default: 1s]
+        #[arg(long, value_name = "TIME", value_parser = duration, conflicts_with = "json")]
+        every: Option<Duration>,
         /// Print the locks once as JSON
         #[arg(long)]
         json: bool,
@@ -105,8 +114,10 @@ pub(super) enum CliCommand {
     /// Wait for a lock, run a command while holding it, then release it
     ///
     /// Exits with the command's status, or 75 if the wait timed out. The fencing token is in LOCKGATE_FENCE. The lock is
-    /// held until the command and everything it started have exited. If it is lost or cannot be renewed, they get SIGTERM,
-    /// then SIGKILL after the grace period. If the node stops or fails, the lock moves to another node.
+    /// held until the command and the processes that it left running have exited, except for daemons. If it is lost or cannot
+    /// be renewed, they get SIGTERM, then SIGKILL after the grace period. If the node stops or fails, the lock moves to another node.
+    // As with flock, the last of a repeated flag counts, and a flag can be abbreviated.
+    #[command(args_override_self = true, infer_long_args = true)]
     Exec(ExecOptions),
     /// Watch the traffic of Redis or Lockgate, find its locks and suggest rules
     ///
@@ -154,7 +165,7 @@ pub(super) enum CliCommand {
         #[arg(long, value_name = "N", default_value_t = 8, value_parser = parse_connection_count)]
         connections: usize,
         /// Requests per second in the first part, independent of reply times (open loop) [default: closed loop]
-        #[arg(long, value_name = "N")]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         rate: Option<u32>,
         /// Print the results as JSON
         #[arg(long)]
@@ -185,14 +196,11 @@ pub(super) struct LockRequest {
     /// The lock; a file's path is a name like any other
     pub key: String,
     /// How long to wait for the lock; a plain number means seconds
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_seconds)]
+    #[arg(short, long, visible_alias = "timeout", value_name = "TIME", default_value = "5m", value_parser = parse_seconds)]
     wait: Duration,
-    /// Do not wait; the same as --wait 0s
-    #[arg(short, long, aliases = ["nb", "nonblocking"], conflicts_with_all = ["wait", "timeout"])]
+    /// Do not wait, whatever --wait says
+    #[arg(short, long, aliases = ["nb", "nonblocking"])]
     nonblock: bool,
-    /// The same as --wait, as in flock
-    #[arg(short = 'w', long, value_name = "SECONDS", value_parser = parse_seconds, conflicts_with = "wait")]
-    timeout: Option<Duration>,
     /// The exit status if the lock is not acquired in time
     #[arg(short = 'E', long, value_name = "N", default_value_t = EXIT_WAIT_TIMED_OUT)]
     pub conflict_exit_code: u8,
@@ -221,7 +229,7 @@ pub(super) struct LockRequest {
 
 impl LockRequest {
     pub fn wait(&self) -> Duration {
-        if self.nonblock { Duration::ZERO } else { self.timeout.unwrap_or(self.wait) }
+        if self.nonblock { Duration::ZERO } else { self.wait }
     }
 }
 
@@ -245,23 +253,22 @@ pub(super) struct ExecOptions {
     pub connect: ConnectArgs,
     /// Run this text with $SHELL, or else with /bin/sh, in place of COMMAND
     #[arg(short = 'c', long = "command", value_name = "TEXT", allow_hyphen_values = true, conflicts_with = "command")]
-    script: Option<OsString>,
+    pub script: Vec<OsString>,
     /// The command and its arguments; flags after it are its own
     #[arg(trailing_var_arg = true, required_unless_present = "script", value_name = "COMMAND")]
     command: Vec<OsString>,
-    // These flags of flock are accepted, and change nothing.
-    #[arg(short = 'o', long, hide = true)]
-    close: bool,
-    #[arg(short = 'F', long, hide = true)]
-    no_fork: bool,
-    #[arg(long, hide = true)]
-    verbose: bool,
+    /// Release the lock when the command exits; the processes that it left running go on without the lock
+    #[arg(short = 'o', long)]
+    pub close: bool,
+    /// Say how long the wait took, and what is executed
+    #[arg(long)]
+    pub verbose: bool,
 }
 
 impl ExecOptions {
     /// The program and its arguments.
     pub fn command(&self) -> Vec<OsString> {
-        let Some(script) = &self.script else { return self.command.clone() };
+        let Some(script) = self.script.first() else { return self.command.clone() };
         let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty()).unwrap_or("/bin/sh".into());
         vec![shell, "-c".into(), script.clone()]
     }
@@ -273,8 +280,11 @@ pub(super) struct HeldLock {
     /// The lock
     pub key: String,
     /// The name under which it was acquired
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     pub owner: String,
+    /// Only if it is held under this fence, which acquire has printed; an empty one matches no lock
+    #[arg(long, value_name = "N", value_parser = parse_fence)]
+    pub fence: Option<String>,
 }
 
 /// Which running Lockgate is asked.
@@ -327,11 +337,13 @@ pub(super) enum LocksCommand {
     History(HistoryOptions),
     /// Wait for a lock, print its fence and leave it held, as for the later steps of a CI job; needs a running Lockgate
     ///
-    /// Exits with 75 if the wait timed out. Nothing renews the lock, so its lease must outlast the work.
+    /// Exits with 75 if the wait timed out, and with 1 if another invocation holds or awaits the lock under this owner. Nothing
+    /// renews the lock, so its lease must outlast the work.
+    #[command(args_override_self = true, infer_long_args = true)]
     Acquire {
         #[command(flatten)]
         lock: LockRequest,
-        /// A name that no other holder has, such as the ID of the job's run
+        /// A name that no other holder has, such as the ID of the job
         #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
         owner: String,
         /// The lease [default: 1h, or the node's limit]
@@ -351,7 +363,6 @@ pub(super) enum LocksCommand {
     /// Force-release locks; each goes to its next waiter
     ///
     /// With --owner, --client or --match, it lists the locks and asks first, and frees none that has changed hands since it was listed.
-    /// --owner also matches the leading parts of a name, such as HOST:PID.
     Force {
         /// The lock keys
         #[arg(value_name = "KEY", required_unless_present_any = ["pattern", "owner", "client"], conflicts_with_all = ["pattern", "owner", "client"])]
@@ -359,7 +370,7 @@ pub(super) enum LocksCommand {
         #[command(flatten)]
         filter: LockFilter,
         /// Only locks held by the client with this IP address, address or name; needs a running Lockgate
-        #[arg(long, value_name = "CLIENT")]
+        #[arg(long, value_name = "CLIENT", value_parser = parse_selector)]
         client: Option<String>,
         /// Do not ask
         #[arg(short, long)]
@@ -429,10 +440,10 @@ pub(super) struct HistoryOptions {
     #[arg(required_unless_present_any = ["pattern", "owner", "since", "until"], conflicts_with = "pattern")]
     pub key: Option<String>,
     /// Search the keys that match, as in KEYS
-    #[arg(long = "match", value_name = "GLOB")]
+    #[arg(long = "match", value_name = "GLOB", value_parser = parse_selector)]
     pub pattern: Option<String>,
     /// Only events of this owner, or of those whose names begin with these parts, such as HOST:PID
-    #[arg(long, value_name = "OWNER")]
+    #[arg(long, value_name = "OWNER", value_parser = parse_selector)]
     pub owner: Option<String>,
     /// Only events from this time on: a time ago such as 2h, or a date such as '2027-01-04 22:00', in UTC unless it has an offset
     #[arg(long, value_name = "WHEN")]
@@ -451,11 +462,17 @@ pub(super) struct HistoryOptions {
 #[derive(Args)]
 pub(super) struct LockFilter {
     /// Only keys that match, as in KEYS
-    #[arg(long = "match", value_name = "GLOB")]
+    #[arg(long = "match", value_name = "GLOB", value_parser = parse_selector)]
     pub pattern: Option<String>,
-    /// Only locks held by this owner
-    #[arg(long, value_name = "OWNER")]
+    /// Only locks of this owner, or of those whose names begin with these parts, such as HOST:PID
+    #[arg(long, value_name = "OWNER", value_parser = parse_selector)]
     pub owner: Option<String>,
+}
+
+impl LockFilter {
+    pub fn selects_owner(&self, owner: &[u8]) -> bool {
+        self.owner.as_ref().is_none_or(|wanted| owner_matches(owner, wanted.as_bytes()))
+    }
 }
 
 #[derive(Subcommand)]
@@ -488,11 +505,27 @@ fn parse_duration_allow_zero(text: &str) -> anyhow::Result<Duration> {
     units::try_parse_duration(text).map_err(|cause| anyhow!("{cause}; use a duration such as \"500ms\" or \"3s\""))
 }
 
+/// Takes a duration, or seconds as flock does. Those are rounded up to milliseconds.
 fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
-    let is_plain_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let duration = if is_plain_number { format!("0{text}s") } else { text.to_owned() };
-    units::try_parse_duration(&duration)
-        .map_err(|cause| anyhow!("{cause}; use seconds such as 10 or 0.5, or a duration such as \"5m\""))
+    match text.trim().parse::<f64>() {
+        Ok(seconds) if seconds.is_finite() && seconds >= 0.0 => {
+            let wait_ms = Duration::from_secs_f64(seconds.min(WAIT_MAX_S)).as_nanos().div_ceil(1_000_000);
+            Ok(Duration::from_millis(wait_ms.try_into()?))
+        }
+        _ => units::try_parse_duration(text)
+            .map_err(|cause| anyhow!("{cause}; use seconds such as 10 or 0.5, or a duration such as \"5m\"")),
+    }
+}
+
+/// An empty fence is what a script has after a failed `locks acquire`.
+fn parse_fence(text: &str) -> anyhow::Result<String> {
+    ensure!(text.is_empty() || text.parse::<NonZeroU64>().is_ok(), "use the number that 'locks acquire' has printed");
+    Ok(text.to_owned())
+}
+
+fn parse_selector(text: &str) -> anyhow::Result<String> {
+    ensure!(!text.is_empty(), "it is empty, perhaps from an unset variable");
+    Ok(text.to_owned())
 }
 
 fn duration(text: &str) -> anyhow::Result<Duration> {

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use nix::unistd::{AccessFlags, access};
 
+use super::config_flags;
 use super::output::{CliResult, load_node_config, print, report_config_problems};
 use super::table::now_ms;
 use crate::admin::find_state_dir_problem;
@@ -50,7 +51,11 @@ pub(super) fn check_config(sources: &ConfigSources) -> CliResult {
 }
 
 pub(super) fn print_config(sources: &ConfigSources, defaults: bool) -> CliResult {
-    print(&if defaults { config::dump_defaults() } else { config::dump_config(&load_node_config(sources)?) })
+    if defaults {
+        config_flags::allow_only(&sources.flags, &[], "with --defaults")?;
+        return print(&config::dump_defaults());
+    }
+    print(&config::dump_config(&load_node_config(sources)?))
 }
 
 /// Checks the files and programs that the configuration names.

@@ -158,8 +158,13 @@ impl DirectConnection {
 /// Blocks inside `call` and returns a future that is already complete.
 impl CustomLink for DirectConnection {
     fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, CallResult> {
-        Box::pin(ready(
-            self.query_raw(&args(&request).collect::<Vec<_>>()).map_err(|error| CallError::Lost(error.to_string())),
-        ))
+        // The lock store reads a map as the flat array of RESP2.
+        let flatten = |reply| match reply {
+            Value::Map(pairs) => Value::Array(pairs.into_iter().flat_map(<[Value; 2]>::from).collect()),
+            other => other,
+        };
+        let reply = self.query(&args(&request).collect::<Vec<_>>()).map(flatten);
+        let reply = reply.map(|reply| self.client.borrow().to_resp(&reply));
+        Box::pin(ready(reply.map_err(|error| CallError::Lost(error.to_string()))))
     }
 }

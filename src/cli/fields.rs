@@ -45,6 +45,11 @@ pub(super) fn map_items<'a>(map: &'a Value, name: &str) -> &'a [Value] {
     map.get(name).and_then(Value::as_array).unwrap_or_default()
 }
 
+/// The nodes whose part of the answer `map` lacks.
+pub(super) fn missing_nodes(map: &Value) -> Vec<String> {
+    map_items(map, "missing_nodes").iter().filter_map(Value::as_bytes).map(escape).collect()
+}
+
 /// Converts a RESP3 reply as the HTTP API does.
 pub(super) fn reply_to_json(value: &Value) -> serde_json::Value {
     match value {

@@ -11,6 +11,8 @@ use lockgate_core::text::escape;
 
 /// The cursor with which a scan starts and ends.
 pub(super) const FIRST_CURSOR: &[u8] = b"0";
+/// How often a node is asked before it counts as silent.
+const ATTEMPTS_MAX: usize = 4;
 
 /// Calls `visit` with each lock of one page, and returns the next cursor unless the scan is complete. The outer error is an I/O error;
 /// the inner one is the node's error reply.
@@ -41,6 +43,30 @@ pub(super) fn read_lock_page_with_gaps(
     locks.iter().for_each(visit);
     gaps.extend(rest.iter().filter_map(Value::as_array).flatten().filter_map(Value::as_bytes).map(escape));
     Ok(Ok((*next != FIRST_CURSOR).then(|| next.clone())))
+}
+
+/// Whether a list without a scan has all that the running nodes know, despite this reason why there can be other locks.
+pub(super) fn is_only_a_doubt(gap: &str) -> bool {
+    gap.ends_with("may be known to no node")
+}
+
+/// The node that this reason is about, if it has not answered.
+pub(super) fn silent_node(gap: &str) -> Option<&str> {
+    gap.strip_prefix("node ")?.strip_suffix(" did not answer")
+}
+
+/// Asks again while the answer lacks a node, because a busy one can miss a single query. Returns the last answer.
+pub(super) fn repeat_while_incomplete<T, E>(
+    mut ask: impl FnMut() -> Result<T, E>,
+    is_complete: impl Fn(&T) -> bool,
+) -> Result<T, E> {
+    for _ in 1..ATTEMPTS_MAX {
+        let answer = ask()?;
+        if is_complete(&answer) {
+            return Ok(answer);
+        }
+    }
+    ask()
 }
 
 /// Scans for locks in a keyspace that may be mostly data. The first page has the locks that the nodes know if locks are rare, so the rest of

@@ -5,6 +5,7 @@ mod bench;
 mod check;
 mod client;
 mod config;
+mod config_flags;
 mod connect;
 mod direct;
 mod examples;
@@ -33,18 +34,18 @@ mod usage;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::FromArgMatches;
+use clap::{ArgMatches, FromArgMatches};
 
 use crate::app::{self, ServeError};
 use args::{AuditCommand, CliArgs, CliCommand, ConfigCommand, ConnectArgs};
 use bench::Benchmark;
-use lockgate_config::{CONNECT_URL_ENV_VAR, CliFlags, ConfigSources};
+use lockgate_config::{CONNECT_URL_ENV_VAR, ConfigSources};
 use lockgate_telemetry::audit::{self, AuditChainStatus};
 use output::{CliResult, EXIT_USAGE, fail, load_config, print, report_config_problems};
 
 /// Runs the subcommand that the arguments select. The exit code is 0 for success, 1 for a failure and 2 for a usage error.
 pub fn run() -> ExitCode {
-    let CliArgs { command, config, listen, admin, upstream, default_db, fair } = match parse_arguments() {
+    let (CliArgs { command }, matches) = match parse_arguments() {
         Ok(arguments) => arguments,
         Err(error) => {
             let raw_args: Vec<String> = std::env::args_os().map(|text| text.to_string_lossy().into_owned()).collect();
@@ -53,15 +54,19 @@ pub fn run() -> ExitCode {
             return ExitCode::from(if error.use_stderr() { EXIT_USAGE } else { 0 });
         }
     };
-    let mut sources = ConfigSources::with_process_env(CliFlags { config, listen, admin, upstream, default_db, fair });
+    let mut sources = match config_flags::read(&matches) {
+        Ok(flags) => ConfigSources::with_process_env(flags),
+        Err(code) => return code,
+    };
     // Treats an empty `LOCKGATE_CONNECT` as unset, also where the configuration file refers to it as `${LOCKGATE_CONNECT}`.
     sources.environment.retain(|name, value| name != CONNECT_URL_ENV_VAR || !value.is_empty());
     let command = command.unwrap_or(CliCommand::Serve { hint: false, take_over: false });
     run_subcommand(command, &sources).err().unwrap_or(ExitCode::SUCCESS)
 }
 
-fn parse_arguments() -> Result<CliArgs, clap::Error> {
-    CliArgs::from_arg_matches(&help::command().try_get_matches()?)
+fn parse_arguments() -> Result<(CliArgs, ArgMatches), clap::Error> {
+    let matches = help::command().try_get_matches()?;
+    Ok((CliArgs::from_arg_matches(&matches)?, matches))
 }
 
 fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
@@ -80,7 +85,8 @@ fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
         }
         CliCommand::Learn { duration, json, connect } => {
             let config = load_config(sources)?.config;
-            learn::detect_lock_keys(&select(&connect)?, duration, &config, json)
+            let nodes = connect::resolve_nodes_of(&config, sources, &connect)?;
+            learn::detect_lock_keys(&connect::select_node(&nodes).map_err(fail)?, duration, &config, json)
         }
         CliCommand::Top { every, json, scan, connect } => top::run_top_command(&resolve(&connect)?, every, json, scan),
         CliCommand::Status { json, connect } => status::print_status(&select(&connect)?, json),
@@ -102,9 +108,13 @@ fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
                     ping::check_lockgate_alive(node, timeout).map(|()| "+OK".to_owned())
                 }),
                 (false, false) if connect::connect_urls(sources, &connect).is_empty() => {
+                    config_flags::refuse_tls_flags(&connect.tls)?;
                     ping::ping_with_upstream(load_config(sources)?.config, timeout)
                 }
-                _ => connect::ask_any_node(&resolve(&connect)?, move |node| ping::ping_server(node, timeout, strict)),
+                _ => {
+                    config_flags::allow_only(&sources.flags, &["config", "listen"], "with --connect or --strict")?;
+                    connect::ask_any_node(&resolve(&connect)?, move |node| ping::ping_server(node, timeout, strict))
+                }
             };
             print(&(reply.map_err(fail)? + "\n"))
         }

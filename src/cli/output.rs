@@ -1,5 +1,6 @@
 //! What subcommands print, and their exit codes.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -54,6 +55,32 @@ pub(super) fn report_busy_lock(request: &LockRequest, freeze: Option<String>) ->
         print_error(format!("'{}' {state}", request.key));
     }
     ExitCode::from(request.conflict_exit_code)
+}
+
+/// The exit code is not that of a busy lock, after which a script may try again or go on.
+pub(super) fn report_cancelled_wait(request: &LockRequest) -> ExitCode {
+    fail(format!("the wait for '{}' was cancelled", request.key))
+}
+
+/// Why an answer lacks a part of what was asked for.
+#[derive(Default)]
+#[must_use]
+pub(super) struct Gaps(BTreeSet<String>);
+
+impl Gaps {
+    pub fn add(&mut self, reasons: impl IntoIterator<Item = String>) {
+        self.0.extend(reasons);
+    }
+
+    pub fn add_silent_nodes(&mut self, nodes: impl IntoIterator<Item = String>) {
+        self.add(nodes.into_iter().map(|node| format!("node {node} did not answer")));
+    }
+
+    /// Prints the reasons, and fails if there is one.
+    pub fn report(self) -> CliResult {
+        self.0.iter().for_each(|reason| print_error(format_args!("incomplete: {reason}")));
+        if self.0.is_empty() { Ok(()) } else { Err(ExitCode::from(EXIT_FAILURE)) }
+    }
 }
 
 pub(super) fn load_config(sources: &ConfigSources) -> CliResult<LoadedConfig> {

@@ -6,7 +6,6 @@ use super::args::ProfileOrder;
 use super::client::ValueExt;
 use super::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64};
 use super::table::{escape_truncated, format_duration_ms};
-use lockgate_core::text::escape;
 
 const MAX_NAME_CHARS: usize = 60;
 
@@ -53,8 +52,6 @@ pub(super) struct ProfileRow {
     pub hottest: Vec<(String, u64)>,
     /// Says that its holds outlast their lease, or nearly do.
     pub warning: Option<String>,
-    /// Names the nodes whose figures it lacks.
-    pub missing_nodes: Option<String>,
     /// One line for each of the latest overlaps, with its key and both holders.
     pub overlaps: Vec<String>,
 }
@@ -71,9 +68,7 @@ impl ProfileRow {
             .map(|key| escape_truncated(key.as_bytes().unwrap_or_default(), MAX_NAME_CHARS));
         let grants =
             map_items(family, "hottest_grants").iter().map(|count| count.as_integer().map_or(0, i64::unsigned_abs));
-        let missing = Vec::from_iter(map_items(family, "missing_nodes").iter().filter_map(Value::as_bytes).map(escape));
         ProfileRow {
-            missing_nodes: (!missing.is_empty()).then(|| format!("without the figures of {}", missing.join(", "))),
             warning: lease_warning(family)
                 .map(|problem| format!("{pattern}: {problem}; lengthen the lease or renew it")),
             overlaps: map_items(family, "latest_overlaps").iter().map(describe_overlap).collect(),

@@ -26,6 +26,12 @@ pub(super) fn is_lock_by_name(rules: &[RuleConfig], key: &[u8]) -> bool {
     matching_rules(rules, key).any(|rule| !rule.detects())
 }
 
+/// Whether a rule says that `key` is data.
+pub(super) fn is_data_by_name(rules: &[RuleConfig], key: &[u8]) -> bool {
+    let mut matching = rules.iter().filter(|rule| rule.users.is_empty() && glob::matches(rule.pattern.as_bytes(), key));
+    matching.next().is_some_and(|rule| rule.data)
+}
+
 /// Whether only a default rule declares `key`. A string without an expiry may then be data.
 pub(super) fn is_lock_by_default(rules: &[RuleConfig], key: &[u8]) -> bool {
     let declares = |rule: &&RuleConfig| !rule.detects() && glob::matches(rule.pattern.as_bytes(), key);

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::client::{BlockingClient, ValueExt, error_text, unexpected_reply};
 use super::fields::describe_holders;
-use super::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64};
+use super::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64, missing_nodes};
 use super::freeze::FreezeRow;
 use super::health::NodeHealth;
 use super::lock_list::{FIRST_CURSOR, LockScan, read_lock_page_with_gaps};
@@ -401,10 +401,6 @@ fn parse_node_row(value: &Value, now_ms: u64) -> NodeRow {
         uptime_ms: map_u64(value, "started_at").map_or(0, |at| now_ms.saturating_sub(at)),
         last_seen_ms: map_u64(value, "last_seen").unwrap_or(0),
     }
-}
-
-fn missing_nodes(value: &Value) -> Vec<String> {
-    map_items(value, "missing_nodes").iter().filter_map(Value::as_bytes).map(escape).collect()
 }
 
 /// `None` for an entry that only names missing nodes.

@@ -20,14 +20,14 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONTENDED_LOCKS: usize = 5;
 const MAX_DETECTED_FAMILIES: usize = 20;
 
-/// Prints the summary. Exits with 1 if the node does not answer, or would not grant a free lock at once.
+/// Prints the summary. Exits with 1 unless the node says that it would grant a free lock at once.
 pub(super) fn print_status(server: &ServerTarget, as_json: bool) -> CliResult {
     let snapshot = connect(server)
         .and_then(|mut client| fetch_snapshot(&mut client, None, None))
         .map_err(|error| fail(server.diagnose_error(&error)))?;
     let address = server.to_string();
     if as_json { print_json(status_json(&address, &snapshot)) } else { print(&format_status(&address, &snapshot)) }?;
-    if snapshot.health.as_ref().is_some_and(|health| health.grant_obstacle.is_some()) {
+    if snapshot.health.as_ref().is_none_or(|health| health.grant_obstacle.is_some()) {
         Err(ExitCode::from(EXIT_FAILURE))
     } else {
         Ok(())

@@ -32,6 +32,8 @@ pub(super) struct MasterConnections {
     pub connections: Vec<DirectConnection>,
     /// The number of masters that must have a lock for it to count as held.
     pub quorum_size: usize,
+    /// Why each of the other masters of a quorum is not connected.
+    pub failures: Vec<String>,
     /// The slot map, if the upstream is a cluster.
     pub cluster_slots: Option<SlotMap>,
 }
@@ -43,6 +45,7 @@ impl MasterConnections {
                 .map_err(|error| anyhow!("could not connect to {server}: {error}"))
         };
         let tls = load_upstream_tls(config)?;
+        let mut reasons = Vec::new();
         let (connections, quorum_size, cluster_slots) = match &config.upstream {
             Upstream::Cluster(seeds) => {
                 let slots = fetch_slot_map(seeds, &tls, REPLY_TIMEOUT)?;
@@ -53,19 +56,18 @@ impl MasterConnections {
                 let (connections, failures): (Vec<_>, Vec<_>) =
                     quorum_masters(members, &tls).iter().map(connect_to).partition(Result::is_ok);
                 let required_votes = members.endpoints.len() / 2 + 1;
-                let reasons: Vec<String> =
-                    failures.into_iter().filter_map(Result::err).map(|error| error.to_string()).collect();
+                reasons.extend(failures.into_iter().filter_map(Result::err).map(|error| error.to_string()));
                 if connections.len() < required_votes {
                     bail!("too few quorum masters are reachable: {}", reasons.join("; "));
                 }
-                for reason in reasons {
-                    print_error(format_args!("warning: {reason}; locks that need it for their majority are left out"));
+                for reason in &reasons {
+                    print_error(format_args!("warning: {reason}"));
                 }
                 (connections.into_iter().flatten().collect(), required_votes, None)
             }
             _ => (vec![connect_to(&resolve_master(config, tls)?)?], 1, None),
         };
-        Ok(MasterConnections { connections, quorum_size, cluster_slots })
+        Ok(MasterConnections { connections, quorum_size, failures: reasons, cluster_slots })
     }
 
     /// A lock store that knows what the masters lack.
@@ -77,6 +79,14 @@ impl MasterConnections {
             self.master_for_key(&key).probe(store.capabilities(), capability, &key)?;
         }
         Ok(store)
+    }
+
+    /// The masters that can have `key`: all of a quorum, or else one.
+    pub(super) fn masters_for_key(&self, key: &[u8]) -> &[DirectConnection] {
+        match self.cluster_slots {
+            Some(_) => std::slice::from_ref(self.master_for_key(key)),
+            None => &self.connections,
+        }
     }
 
     /// The master that serves `key`.

@@ -68,6 +68,22 @@ fn check_beside_a_running_node_checks_its_upstream() {
 }
 
 #[test]
+fn check_beside_a_node_whose_upstream_is_down_names_the_upstream_and_the_cause() {
+    for (config, login) in [("", ""), ("acl.users = ['user default on >pw ~* &* +@all']", ":pw@")] {
+        let mut server = RedisServer::start();
+        let address = server.addr().to_string();
+        let node = lockgate_testkit::Lockgate::serve(&["--upstream", &server.url()], Some(config));
+        server.kill();
+        lockgate_testkit::eventually("the outage is explained", || {
+            let output = lockgate(&["check", "--connect", &format!("redis://{login}{}", node.addr())]);
+            assert_eq!(output.status.code(), Some(1), "{output:?}");
+            let report = String::from_utf8(output.stdout).unwrap();
+            ["BLOCKER", &address, "Connection refused"].iter().all(|part| report.contains(part)).then_some(())
+        });
+    }
+}
+
+#[test]
 fn a_user_that_cannot_restore_shared_locks_gets_a_blocker() {
     let server = RedisServer::start();
     assert!(!report(&server.url()).1.contains("shared:"));

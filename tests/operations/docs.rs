@@ -411,15 +411,24 @@ fn the_crontab_line_and_the_ci_job_of_the_shell_tutorial_work() {
     assert_eq!([cron(), cron()], [(Some(0), "\n".into()), (Some(75), String::new())]);
 
     let url = page.lines().find_map(|line| line.trim().strip_prefix("LOCKGATE_CONNECT: ")).unwrap();
-    let variables = [("PATH", programs), ("LOCKGATE_CONNECT", url), ("GITHUB_RUN_ID", "418")];
+    // The jobs have no runner's name, and so the same owner.
+    let run_step = |job: &str, step: &str| {
+        let variables = [("PATH", programs), ("LOCKGATE_CONNECT", url), ("GITHUB_RUN_ID", "418"), ("GITHUB_ENV", job)];
+        run_shell_line(&format!(": >> $GITHUB_ENV; . $GITHUB_ENV; {step}"), folder, &variables)
+    };
+    let steps: Vec<&str> = page.lines().filter_map(|line| line.trim().strip_prefix("- run: ")).collect();
+    assert_eq!(run_step("./first", steps[0]), (Some(0), String::new()));
+    for step in [steps[0], steps[steps.len() - 1]] {
+        assert_eq!(run_step("./second", step).0, Some(1), "{step}");
+    }
     let mut printed = String::new();
-    for step in page.lines().filter_map(|line| line.trim().strip_prefix("- run: ")) {
-        assert_eq!(fixture.holder("deploy").is_some(), !printed.is_empty(), "before {step}");
-        let (code, output) = run_shell_line(step, folder, &variables);
+    for step in &steps[1..] {
+        assert!(fixture.holder("deploy").is_some(), "before {step}");
+        let (code, output) = run_step("./first", step);
         assert_eq!(code, Some(0), "{step}: {output}");
         printed += &output;
     }
-    assert_eq!(printed, "#\n\ndeploy: extended\n\ndeploy: released\n");
+    assert_eq!(printed, "\ndeploy: extended\n\ndeploy: released\n");
     assert_eq!(fixture.holder("deploy"), None);
 }
 

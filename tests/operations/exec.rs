@@ -3,6 +3,7 @@
 mod at_least;
 mod flags;
 mod leases;
+mod leftovers;
 mod nodes;
 mod processes;
 mod reconnections;

@@ -8,7 +8,7 @@ fn lockgate(line: &str) -> Output {
 }
 
 #[test]
-fn help_lists_only_the_flags_with_an_effect_and_the_others_are_accepted() {
+fn help_lists_only_the_flags_with_an_effect() {
     let all = ["--config", "--listen", "--admin", "--upstream", "--default-db", "--fair"];
     for (subcommand, expected) in [
         ("", &all[..]),
@@ -16,8 +16,8 @@ fn help_lists_only_the_flags_with_an_effect_and_the_others_are_accepted() {
         ("config check", &all),
         ("exec", &["--config", "--listen"]),
         ("status", &["--config", "--listen"]),
-        ("check", &["--config", "--upstream", "--default-db", "--fair"]),
-        ("locks list", &["--config", "--upstream", "--default-db", "--fair"]),
+        ("check", &["--config", "--listen", "--upstream", "--default-db", "--fair"]),
+        ("locks list", &["--config", "--listen", "--upstream", "--default-db", "--fair"]),
         ("locks history", &["--config", "--listen"]),
         ("audit verify", &[]),
         ("completions", &[]),
@@ -28,6 +28,52 @@ fn help_lists_only_the_flags_with_an_effect_and_the_others_are_accepted() {
         let listed: Vec<&str> = all.into_iter().filter(|flag| help.contains(&format!("  {flag} <"))).collect();
         assert_eq!(listed, expected, "{help}");
     }
+}
+
+#[test]
+fn a_flag_that_would_be_ignored_is_refused() {
+    let node = format!("127.0.0.1:{}", lockgate_testkit::server::free_port());
+    for (line, flag) in [
+        ("exec k --listen NODE --upstream redis://NODE -- true", "--upstream"),
+        ("--fair * status --listen NODE", "--fair"),
+        ("locks --upstream redis://NODE freeze k why --listen NODE", "--upstream"),
+        ("locks acquire k --owner ann --default-db 1 --listen NODE", "--default-db"),
+        ("locks list --connect NODE --upstream redis://NODE", "--upstream"),
+        ("locks export --connect NODE --fair *", "--fair"),
+        ("locks list --upstream redis://NODE --connect-ca ca.pem", "--connect-ca"),
+        ("status --connect NODE --connect-ca ca.pem", "--connect-ca"),
+        ("status --connect NODE --listen NODE", "--listen"),
+        ("check --connect NODE --upstream redis://NODE", "--upstream"),
+        ("check --upstream redis://NODE --admin off", "--admin"),
+        ("ping --strict --listen NODE --upstream redis://NODE", "--upstream"),
+        ("learn --connect NODE --upstream redis://NODE", "--upstream"),
+        ("top --connect NODE --every 2s", "--every"),
+        ("bench --connect NODE --rate 0", "--rate"),
+        ("locks list --connect NODE --owner=", "--owner"),
+        ("config dump --defaults --listen NODE", "--listen"),
+        ("--listen NODE config dump --listen NODE", "--listen"),
+        ("completions bash --config x", "--config"),
+    ] {
+        let output = lockgate(&line.replace("NODE", &node));
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && said.contains(flag), "{line}: {output:?}");
+    }
+}
+
+#[test]
+fn a_flag_wins_over_the_environment_and_rules_add_up() {
+    let fixture = lockgate_testkit::Fixture::new();
+    let mut ping = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+    ping.env("LOCKGATE_CONNECT", format!("127.0.0.1:{}", lockgate_testkit::server::free_port()));
+    assert!(
+        ping.args(["ping", "--live", "--listen", &fixture.lockgate.addr().to_string()])
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    let dump = String::from_utf8(lockgate("--fair one:* config dump --fair two:*").stdout).unwrap();
+    assert!(dump.contains("one:*") && dump.contains("two:*"), "{dump}");
 }
 
 fn help(subcommand: &str) -> String {

@@ -1,6 +1,7 @@
 //! `lockgate locks`, which works on the upstream directly, without a running Lockgate.
 
 mod bulk_force;
+mod incomplete;
 mod profile;
 mod steps;
 mod through_node;
@@ -42,7 +43,8 @@ fn list_shows_only_locks() {
     ann.run("SET session:1 data EX 100");
     let output = locks(&fixture, &["list"], b"");
     assert!(text(&output.stderr).contains("skipped the strings without an expiry"), "{output:?}");
-    let list = stdout_of(&output);
+    assert_eq!(output.status.code(), Some(1), "door:7:lock may be a lock");
+    let list = text(&output.stdout);
     let Reply::Int(fence) = fence else { panic!("{fence:?}") };
     let lines: Vec<&str> = list.lines().collect();
     assert!(lines[0].starts_with("KEY"), "{list}");
@@ -53,6 +55,7 @@ fn list_shows_only_locks() {
     for arg in ["orders:1", "ann", &fence.to_string(), "high", "batch"] {
         assert!(lines[2].contains(arg), "{arg} in {list}");
     }
+    ann.run("DEL door:7:lock");
     assert!(!stdout_of(&locks(&fixture, &["list", "--fair", "*"], b"")).contains("session:1"));
     assert_eq!(stdout_of(&locks(&fixture, &["list", "--owner", "bob"], b"")).lines().count(), 1);
     assert_eq!(stdout_of(&locks(&fixture, &["list", "--match", "orders:?"], b"")).lines().count(), 2);

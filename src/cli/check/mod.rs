@@ -31,6 +31,7 @@ use lockgate_config::{Config, ConfigSources};
 use lockgate_core::text::escape;
 use lockgate_upstream::cluster::map::SlotMap;
 use lockgate_upstream::cluster::slot::Slot;
+use node::{Outage, Subject};
 use sentinels::SentinelAnswer;
 
 /// Timeout for connecting to a server or a Sentinel.
@@ -40,16 +41,13 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Checks the upstream and prints the findings as text or as a JSON array. Exits with 1 if there is a blocker.
 pub(super) fn run_upstream_check(sources: &ConfigSources, connect: &ConnectArgs, as_json: bool) -> CliResult {
-    let config = node::config_to_check(sources, connect)?;
-    let mut text = format!("upstream: {}\n", config.upstream);
+    let (upstream, all) = match node::find_subject(sources, connect)? {
+        Subject::Config(config) => (config.upstream.to_string(), check_config(&config)),
+        Subject::Outage(outage) => describe_outage(&outage),
+    };
+    let mut text = format!("upstream: {upstream}\n");
     let mut objects = Vec::new();
     let mut has_blocker = false;
-    let mut all = check_all_servers(&config, Instant::now() + CHECK_TIMEOUT);
-    // The first group is about the upstream as a whole.
-    if let Some((_, findings)) = all.first_mut() {
-        findings.extend(failover::check_failover_protection(&config));
-        findings.extend(rules::check_rules(&config.lock_keys));
-    }
     for (server, findings) in all {
         text.extend(server.as_ref().map(|server| format!("\n{server}\n")));
         for CheckFinding { severity, topic, message, advice } in findings {
@@ -71,6 +69,32 @@ struct CheckedServer {
     target: ServerTarget,
     /// A slot that the server serves, if the upstream is a cluster.
     slot: Option<Slot>,
+}
+
+fn check_config(config: &Config) -> Vec<ServerFindings> {
+    let mut all = check_all_servers(config, Instant::now() + CHECK_TIMEOUT);
+    // The first group is about the upstream as a whole.
+    if let Some((_, findings)) = all.first_mut() {
+        findings.extend(failover::check_failover_protection(config));
+        findings.extend(rules::check_rules(&config.lock_keys));
+    }
+    all
+}
+
+/// The upstream's name, and the finding that its node cannot reach it.
+fn describe_outage(Outage { node, addresses, cause }: &Outage) -> (String, Vec<ServerFindings>) {
+    let (name, advice) = match addresses.is_empty() {
+        true => (
+            "its Redis".to_owned(),
+            "the node names its upstream only after a login, which needs the upstream; give the --upstream or --config that it is started with",
+        ),
+        false => (
+            addresses.join(", "),
+            "make sure it is running and that the node's 'upstream' has the right address and password",
+        ),
+    };
+    let message = format!("the Lockgate at {node} cannot use {name}: {cause}");
+    (name, vec![(None, vec![finding(Severity::Blocker, "upstream", &message, advice)])])
 }
 
 /// Checks every server that stores locks.

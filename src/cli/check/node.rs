@@ -11,7 +11,9 @@ use redis::Value;
 
 use crate::cli::args::ConnectArgs;
 use crate::cli::client::{ServerTarget, ValueExt, error_text, lossy_text};
-use crate::cli::connect::{connect_urls, resolve_nodes, select_node};
+use crate::cli::config_flags::{allow_only, refuse_tls_flags};
+use crate::cli::connect::{connect_urls, resolve_nodes_of, select_node};
+use crate::cli::health::NodeHealth;
 use crate::cli::locks::lacks_embedded_server;
 use crate::cli::output::{CliResult, fail, load_node_config};
 
@@ -20,29 +22,64 @@ const COPIED_SETTINGS: [&str; 6] = ["upstream_tls.", "default_db", "data_dir", "
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 const MASKED_PASSWORD: &str = ":***@";
 
-/// That of the node in `--connect`; else the own, if it names an upstream; else that of a node that runs.
-pub(super) fn config_to_check(sources: &ConfigSources, connect: &ConnectArgs) -> CliResult<Config> {
+pub(super) enum Subject {
+    Config(Box<Config>),
+    /// The node cannot reach its upstream, and tells its configuration only while it can.
+    Outage(Outage),
+}
+
+/// What a node says about the upstream that it cannot reach.
+pub(super) struct Outage {
+    pub node: ServerTarget,
+    /// Empty if the node needs a login, which only the upstream can confirm.
+    pub addresses: Vec<String>,
+    pub cause: String,
+}
+
+/// The configuration of the node that a flag names; else the own, if it names an upstream; else that of a node that runs.
+pub(super) fn find_subject(sources: &ConfigSources, connect: &ConnectArgs) -> CliResult<Subject> {
     let own = load_node_config(sources)?;
+    let own_subject = || {
+        refuse_tls_flags(&connect.tls)?;
+        Ok(Subject::Config(Box::new(own.config.clone())))
+    };
+    let names_node = !connect.connect.is_empty() || sources.flags.listen.is_some();
     let names_upstream =
         own.file.is_some() || own.origins.contains_key("upstream") || own.config.upstream != Upstream::Embedded;
-    if connect.connect.is_empty() && (names_upstream || sources.flags.upstream.is_some()) {
-        return Ok(own.config);
+    if !names_node && (names_upstream || sources.flags.upstream.is_some()) {
+        return own_subject();
     }
-    let node = select_node(&resolve_nodes(sources, connect)?).map_err(fail)?;
-    if connect_urls(sources, connect).is_empty() && node.check_alive(REPLY_TIMEOUT).is_err() {
-        return Ok(own.config);
+    let node = select_node(&resolve_nodes_of(&own.config, sources, connect)?).map_err(fail)?;
+    if !names_node && connect_urls(sources, connect).is_empty() && node.check_alive(REPLY_TIMEOUT).is_err() {
+        return own_subject();
     }
-    match read_config(&node, sources) {
+    allow_only(&sources.flags, &["config", "listen", "default-db"], "if the settings are those of a running node")?;
+    let error = match read_config(&node, sources) {
         Ok(config) => {
             print_error(format_args!("note: checking the upstream of the Lockgate at {node}"));
-            Ok(config)
+            return Ok(Subject::Config(Box::new(config)));
         }
+        Err(error) => error,
+    };
+    match read_outage(&node) {
+        Some(outage) => Ok(Subject::Outage(outage)),
         // The embedded server needs no login, even if its node does.
-        Err(_) if connect.connect.is_empty() && !lacks_embedded_server(&own.config) => Ok(own.config),
-        Err(error) => Err(fail(format_args!(
+        None if connect.connect.is_empty() && !lacks_embedded_server(&own.config) => own_subject(),
+        None => Err(fail(format_args!(
             "cannot take the upstream from the Lockgate at {node}: {error:#}; give the --upstream or --config that it is started with"
         ))),
     }
+}
+
+fn read_outage(node: &ServerTarget) -> Option<Outage> {
+    let reply = node.ask_health_in_outage(REPLY_TIMEOUT).ok()?;
+    let Some(health) = NodeHealth::parse(&reply) else {
+        let cause = error_text(&reply)?.strip_prefix("UNAVAILABLE ")?.trim_end_matches("; try again").to_owned();
+        return Some(Outage { node: node.clone(), addresses: Vec::new(), cause });
+    };
+    let unreachable = health.upstreams.into_iter().filter(|upstream| upstream.unreachable_ms.is_some());
+    let addresses: Vec<String> = unreachable.map(|upstream| upstream.address).collect();
+    (!addresses.is_empty()).then(|| Outage { node: node.clone(), addresses, cause: health.reasons.join("; ") })
 }
 
 fn read_config(node: &ServerTarget, sources: &ConfigSources) -> anyhow::Result<Config> {

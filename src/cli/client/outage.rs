@@ -4,11 +4,14 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use redis::Value;
+
+use super::reply::error_text;
 use super::transport::ServerTarget;
 
 /// The message that subcommands print when Lockgate is running but Redis is down.
 pub const UPSTREAM_DOWN_MESSAGE: &str = "Lockgate answers, but its upstream does not";
-/// `lockgate check` without arguments would check the embedded server, whatever upstream the node has.
+/// A node that needs a login does not name its upstream during an outage, so `lockgate check` needs to be told.
 const OUTAGE_ADVICE: &str = "the node's log and dashboard have the reason, and so has 'lockgate check' with the --config or \
                              --upstream that the node was started with";
 const UNREACHABLE_REPLY: &str = "UNAVAILABLE the upstream cannot be reached";
@@ -21,6 +24,16 @@ impl ServerTarget {
     pub fn check_alive(&self, timeout: Duration) -> io::Result<()> {
         let deadline = Instant::now() + timeout;
         self.connect_without_handshake(timeout)?.call_until(&[b"QUIT"], deadline).map(drop)
+    }
+
+    /// Sends `LOCK.HEALTH` without `HELLO`, which waits for the upstream. A node with its own users can check a password without it.
+    pub fn ask_health_in_outage(&self, timeout: Duration) -> io::Result<Value> {
+        let mut client = self.connect_without_handshake(timeout)?;
+        let reply = client.call(&[b"LOCK.HEALTH"])?;
+        let needs_login = error_text(&reply).is_some_and(|line| line.starts_with("NOAUTH"));
+        let Some(password) = self.endpoint.current_password().filter(|_| needs_login) else { return Ok(reply) };
+        client.call(&[b"AUTH", self.endpoint.user.as_deref().unwrap_or("default").as_bytes(), password.as_bytes()])?;
+        client.call(&[b"LOCK.HEALTH"])
     }
 
     /// Formats a failed request for the user. If Lockgate is alive but its upstream is down, reports that outage instead of `error`.

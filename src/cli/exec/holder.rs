@@ -48,6 +48,7 @@ pub(super) enum SupervisorEvent {
 pub(super) enum AcquireError {
     /// Has the reason if the lock is frozen.
     TimedOut(Option<String>),
+    Cancelled,
     /// Each node that was asked, with its error.
     Failed(Vec<(ServerTarget, io::Error)>),
     Refused(String),
@@ -215,7 +216,8 @@ impl Holder {
             (node, cause)
         });
         match (error.kind(), failures.collect::<Vec<_>>()) {
-            (ErrorKind::Timeout | ErrorKind::Cancelled, _) => AcquireError::TimedOut(None),
+            (ErrorKind::Timeout, _) => AcquireError::TimedOut(None),
+            (ErrorKind::Cancelled, _) => AcquireError::Cancelled,
             _ if error.code() == Some("FROZEN") => {
                 AcquireError::TimedOut(error.to_string().strip_prefix("FROZEN ").map(str::to_owned))
             }

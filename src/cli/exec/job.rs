@@ -8,10 +8,10 @@ use std::process::{Command, ExitCode};
 
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
-use nix::unistd::{Pid, getpgid, getpgrp, getpid, getppid, setsid};
+use nix::unistd::{Pid, getpgid, getpgrp, getpid, getppid, getsid, setsid};
 
 use super::holder::Holder;
-use super::process_tree::{self, send_sigkill};
+use super::process_tree::{self, ProcessEntry, send_sigkill};
 use super::signals::{ReceivedSignal, shell_exit_code};
 use super::wrapper::SupervisorArgs;
 use crate::cli::args::EXEC_CHILD_SUBCOMMAND;
@@ -23,11 +23,26 @@ pub(super) const START_COMMAND_SIGNAL: Signal = Signal::SIGURG;
 /// The environment variable that passes the supervisor's process ID to its child.
 const SUPERVISOR_PID_ENV_VAR: &str = "_LOCKGATE_EXEC_SUPERVISOR";
 
-/// The user's command and all its descendant processes.
+/// Which descendants of the command belong to the job. The others go on without the lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Members {
+    All,
+    /// Those that have not made a session of their own, as a daemon does.
+    InSession,
+    None,
+}
+
+/// The user's command and its descendant processes.
 pub(super) struct SupervisedJob {
     command_pid: Pid,
     /// The process group of the `lockgate exec` that the user started. The command starts in this group too.
     process_group: Pid,
+    /// The session of that group.
+    session: Pid,
+    /// `All` until the command has exited.
+    pub members: Members,
+    /// The signals that have killed processes which outlived the command.
+    pub fatal_signals: SigSet,
     /// The command's exit status as a shell reports it, once it has been reaped. Its descendants may still run.
     pub exit_status: Option<u8>,
     pids_sent_sigterm: HashSet<Pid>,
@@ -39,6 +54,7 @@ impl SupervisedJob {
     pub fn spawn(holder: &Holder, fence: u64) -> io::Result<SupervisedJob> {
         prctl::set_child_subreaper(true)?;
         let process_group = getpgrp();
+        let session = getsid(None)?;
         let child = Command::new("/proc/self/exe")
             .args([EXEC_CHILD_SUBCOMMAND, "--"])
             .args(holder.options.command())
@@ -50,23 +66,64 @@ impl SupervisedJob {
             .spawn()?;
         setsid()?;
         let command_pid = Pid::from_raw(child.id().cast_signed());
-        Ok(SupervisedJob { command_pid, process_group, exit_status: None, pids_sent_sigterm: HashSet::new() })
+        Ok(SupervisedJob {
+            command_pid,
+            process_group,
+            session,
+            members: Members::All,
+            fatal_signals: SigSet::empty(),
+            exit_status: None,
+            pids_sent_sigterm: HashSet::new(),
+        })
     }
 
     pub fn start(&self) {
         let _ = kill(self.command_pid, START_COMMAND_SIGNAL);
     }
 
-    /// Reaps exited processes, and returns whether any process is left.
+    /// Reaps exited processes, and returns whether any process of the job is left.
     pub fn reap_children(&mut self) -> bool {
         let reaped = process_tree::reap_exited_children(self.command_pid);
         self.exit_status = self.exit_status.or(reaped.exit_status.map(shell_exit_code));
-        reaped.has_children
+        if self.exit_status.is_some() {
+            self.fatal_signals.extend(reaped.fatal_signals);
+        }
+        reaped.has_children && self.has_members()
     }
 
-    /// Forwards a signal to the command, unless the terminal has already delivered it there.
+    /// Assumes that this process has children.
+    fn has_members(&self) -> bool {
+        match self.members {
+            Members::All => true,
+            Members::None => false,
+            Members::InSession => {
+                let descendants = process_tree::descendant_processes(&[]);
+                // `/proc` can hide another user's processes, and those may still be working.
+                descendants.is_empty() || descendants.iter().any(|process| self.is_member(process))
+            }
+        }
+    }
+
+    fn is_member(&self, process: &ProcessEntry) -> bool {
+        match self.members {
+            Members::All => true,
+            Members::None => false,
+            // A daemon may never reap its zombie. An own zombie counts, because the scan may have missed a child that it has just forked.
+            Members::InSession => process.session == self.session && (!process.is_zombie || process.parent == getpid()),
+        }
+    }
+
+    pub fn processes(&self) -> Vec<ProcessEntry> {
+        process_tree::descendant_processes(&[]).into_iter().filter(|process| self.is_member(process)).collect()
+    }
+
+    /// Forwards a signal to the command, or after its exit to the rest of the job, unless the terminal has already delivered it there.
     pub fn forward_signal(&self, ReceivedSignal { signal, is_from_terminal }: ReceivedSignal) {
         if self.exit_status.is_some() {
+            let has_got_it = |pid| is_from_terminal && getpgid(Some(pid)) == Ok(self.process_group);
+            for process in self.processes().iter().filter(|process| !has_got_it(process.pid)) {
+                let _ = kill(process.pid, signal);
+            }
             return;
         }
         if is_from_terminal {
@@ -87,7 +144,7 @@ impl SupervisedJob {
     pub fn terminate(&mut self) {
         let is_first = self.pids_sent_sigterm.is_empty();
         let own_pid = getpid();
-        for process in process_tree::descendant_processes(&[]) {
+        for process in self.processes() {
             if (is_first || process.parent == own_pid) && self.pids_sent_sigterm.insert(process.pid) {
                 let _ = kill(process.pid, Signal::SIGTERM);
                 let _ = kill(process.pid, Signal::SIGCONT);
@@ -95,12 +152,12 @@ impl SupervisedJob {
         }
     }
 
-    /// Sends SIGKILL to every process. Must be repeated until [`SupervisedJob::reap_children`] finds none.
+    /// Sends SIGKILL to all of the job's processes. Must be repeated until [`SupervisedJob::reap_children`] finds none.
     pub fn kill(&self) {
         // Kills the command first, because scanning `/proc` for its descendants is slow on a busy host.
         let command = self.exit_status.is_none().then_some(self.command_pid);
         command.into_iter().for_each(send_sigkill);
-        process_tree::descendant_processes(&[]).iter().map(|process| process.pid).for_each(send_sigkill);
+        self.processes().iter().map(|process| process.pid).for_each(send_sigkill);
     }
 }
 

@@ -1,13 +1,14 @@
-//! `lockgate exec`: waits for a lock, runs a command while it is held, and releases it when the command's last process is gone.
+//! `lockgate exec`: waits for a lock, runs a command while it is held, and releases it when the job's last process is gone.
 //!
 //! There are three processes:
 //!
 //! - The *wrapper* is the one that the user started. It forwards signals and reports the exit status, and may be stopped or killed.
 //! - Its child, the *supervisor*, owns the connection and adopts the command's orphans. It has a session of its own, so signals for the
 //!   wrapper's process group do not reach it.
-//! - The *job* is the command with all its descendants. It stays in the wrapper's process group, so the terminal and the shell's job
-//!   control treat it as if it had been started directly.
+//! - The *job* is the command with its descendants, of which daemons leave it when the command exits. It stays in the wrapper's
+//!   process group, so the terminal and the shell's job control treat it as if it had been started directly.
 
+mod ending;
 mod holder;
 mod job;
 mod lease;
@@ -36,6 +37,9 @@ pub(super) fn run_command_under_lock(
 ) -> ExitCode {
     if options.lock.key.is_empty() {
         return usage_error("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");
+    }
+    if options.script.len() > 1 {
+        return usage_error("-c is given twice; join the commands in one text");
     }
     options.ttl = options.ttl.max(MIN_EXEC_LOCK_TTL);
     let outcome = match wrapper::SupervisorArgs::from_environment() {

@@ -1,5 +1,5 @@
-//! Finds and reaps all descendants of the command, including orphans. A shell that exits leaves its children running, and they must not
-//! continue without the lock either. The calling process must be a subreaper, so that orphans become its children.
+//! Finds and reaps all descendants of the command, including orphans. A shell that exits leaves its children running, and they need
+//! the lock too. The calling process must be a subreaper, so that orphans become its children.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -17,11 +17,16 @@ pub(super) const PROCESS_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct ProcessEntry {
     pub pid: Pid,
     pub parent: Pid,
+    pub session: Pid,
+    pub name: String,
+    pub is_zombie: bool,
 }
 
 pub(super) struct ReapResult {
     /// The exit status of the given child, if it has exited.
     pub exit_status: Option<ExitStatus>,
+    /// The signals that have killed the other children.
+    pub fatal_signals: Vec<Signal>,
     /// Whether any child is left. For a subreaper, `false` proves that all descendants are gone, whereas a `/proc` scan can miss a fork.
     pub has_children: bool,
 }
@@ -33,13 +38,18 @@ pub(super) fn send_sigkill(pid: Pid) {
 /// Reaps every child that has exited, and keeps the status of `child`.
 pub(super) fn reap_exited_children(child: Pid) -> ReapResult {
     let mut exit_status = None;
+    let mut fatal_signals = Vec::new();
     loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some((pid, exited))) if pid.as_raw_nonzero().get() == child.as_raw() => {
                 exit_status = Some(ExitStatus::from_raw(exited.as_raw()))
             }
-            Ok(Some(_)) => {}
-            other => return ReapResult { exit_status, has_children: !matches!(other, Err(Errno::CHILD)) },
+            Ok(Some((_, exited))) => {
+                fatal_signals.extend(exited.terminating_signal().and_then(|number| Signal::try_from(number).ok()));
+            }
+            other => {
+                return ReapResult { exit_status, fatal_signals, has_children: !matches!(other, Err(Errno::CHILD)) };
+            }
         }
     }
 }
@@ -61,8 +71,16 @@ pub(super) fn descendant_processes(except: &[Pid]) -> Vec<ProcessEntry> {
 
 /// Parses `/proc/PID/stat`. The process name may contain any byte, including spaces and `)`, so fields are counted from the last `)`.
 fn parse_proc_stat(pid: i32, stat: &[u8]) -> Option<ProcessEntry> {
-    let parent = String::from_utf8_lossy(stat).rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?;
-    Some(ProcessEntry { pid: Pid::from_raw(pid), parent: Pid::from_raw(parent) })
+    let stat = String::from_utf8_lossy(stat);
+    let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
+    let [state, parent, _group, session, ..] = fields.split_whitespace().collect::<Vec<_>>()[..] else { return None };
+    Some(ProcessEntry {
+        pid: Pid::from_raw(pid),
+        parent: Pid::from_raw(parent.parse().ok()?),
+        session: Pid::from_raw(session.parse().ok()?),
+        name: name.to_owned(),
+        is_zombie: state == "Z",
+    })
 }
 
 fn descendants_of_pid(mut others: Vec<ProcessEntry>, root: Pid) -> Vec<ProcessEntry> {
@@ -82,8 +100,13 @@ mod tests {
 
     #[test]
     fn descendants_are_found_whatever_their_process_names() {
-        let all: [(i32, &[u8]); 5] =
-            [(1, b"(init) S 0 1"), (5, b"(a) b) Z 9 1"), (7, b"(me) S 1 1"), (9, b"(\xff) S 7 1"), (10, b"(x) S 1 1")];
+        let all: [(i32, &[u8]); 5] = [
+            (1, b"(init) S 0 1 1"),
+            (5, b"(a) b) Z 9 1 1"),
+            (7, b"(me) S 1 1 1"),
+            (9, b"(\xff) S 7 1 1"),
+            (10, b"(x) S 1 1 1"),
+        ];
         let all: Vec<ProcessEntry> = all.iter().filter_map(|(pid, stat)| parse_proc_stat(*pid, stat)).collect();
         let found: Vec<i32> =
             descendants_of_pid(all, Pid::from_raw(7)).iter().map(|process| process.pid.as_raw()).collect();

@@ -13,15 +13,16 @@ use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};
 use tokio::sync::oneshot;
 
+use super::ending::{Stop, find_interruption, stops_leftovers};
 use super::holder::{AcquireError, Holder, RELEASE_TIMEOUT, ReleaseOutcome, SupervisorEvent};
-use super::job::{START_COMMAND_SIGNAL, SupervisedJob};
+use super::job::{Members, START_COMMAND_SIGNAL, SupervisedJob};
 use super::lease::{ChildProcessAction, ConfirmedLease, KillSchedule, LockLoss};
 use super::process_tree;
 use super::signals::{self, ReceivedSignal, SignalReader};
 use super::wrapper::{SUPERVISOR_PROCESS_NAME, SupervisorArgs};
 use crate::cli::args::ExecOptions;
 use crate::cli::client::{ServerTarget, runtime};
-use crate::cli::output::{EXIT_FAILURE, fail, report_busy_lock};
+use crate::cli::output::{EXIT_FAILURE, fail, report_busy_lock, report_cancelled_wait};
 use lockgate_config::units::format_duration;
 use lockgate_telemetry::log::print_error;
 
@@ -29,8 +30,11 @@ use lockgate_telemetry::log::print_error;
 const RELEASE_ON_ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// No scan for new orphans begins this shortly before the SIGKILL.
 const LAST_SCAN_MARGIN: Duration = Duration::from_millis(500);
-/// The exit status after `--max-time`, as with timeout(1).
-const EXIT_OVERTIME: u8 = 124;
+/// How long `exec` waits in silence for the processes that the command has left running.
+const LEFTOVERS_NOTICE_DELAY: Duration = Duration::from_secs(1);
+/// How often it then looks whether they have become daemons, which no signal tells.
+const LEFTOVERS_SCAN_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_NAMED_LEFTOVERS: usize = 5;
 
 struct JobSupervisor {
     holder: Arc<Holder>,
@@ -38,10 +42,12 @@ struct JobSupervisor {
     /// Makes the holder end the lock, and tells it whether the command was started.
     job_ended: Option<oneshot::Sender<bool>>,
     has_job_started: bool,
-    /// Whether the job was stopped for `--max-time`.
-    is_overtime: bool,
-    /// The thread that prints why the job is stopped. It is a separate thread because writing to standard error may block.
-    stop_printer: Option<JoinHandle<()>>,
+    /// The first reason to stop the job.
+    stop: Option<Stop>,
+    /// The signals that `exec` has got since the job started, and does not ignore.
+    received_signals: SigSet,
+    /// The threads that print messages about the running job, because writing to standard error may block.
+    printers: Vec<JoinHandle<()>>,
 }
 
 pub(super) fn run(options: ExecOptions, servers: Vec<ServerTarget>, handoff: SupervisorArgs) -> io::Result<ExitCode> {
@@ -61,12 +67,26 @@ pub(super) fn run(options: ExecOptions, servers: Vec<ServerTarget>, handoff: Sup
     thread::Builder::new().spawn(move || relay_parent_signals(wrapper, &wrapper_signals))?;
     runtime::handle()?.spawn(async move { own_holder.hold(&sender, on_job_end).await });
     let job_ended = Some(job_ended);
-    let mut supervisor =
-        JobSupervisor { holder, events, job_ended, has_job_started: false, is_overtime: false, stop_printer: None };
-    match supervisor.await_lock() {
-        Ok((fence, lease)) => supervisor.run_job(fence, lease),
-        Err(code) => Ok(code),
+    let mut supervisor = JobSupervisor {
+        holder,
+        events,
+        job_ended,
+        has_job_started: false,
+        stop: None,
+        received_signals: SigSet::empty(),
+        printers: Vec::new(),
+    };
+    let asked_at = Instant::now();
+    let (fence, lease) = match supervisor.await_lock() {
+        Ok(grant) => grant,
+        Err(code) => return Ok(code),
+    };
+    let options = &supervisor.holder.options;
+    if options.verbose {
+        print_error(format!("getting the lock took {:.6} seconds", asked_at.elapsed().as_secs_f64()));
+        print_error(format!("executing {}", options.command()[0].display()));
     }
+    supervisor.run_job(fence, lease)
 }
 
 fn relay_own_signals(reader: &SignalReader, events: &Sender<SupervisorEvent>) {
@@ -111,6 +131,9 @@ impl JobSupervisor {
                 Some(SupervisorEvent::NotAcquired(AcquireError::TimedOut(freeze))) => {
                     return Err(report_busy_lock(&self.holder.options.lock, freeze));
                 }
+                Some(SupervisorEvent::NotAcquired(AcquireError::Cancelled)) => {
+                    return Err(report_cancelled_wait(&self.holder.options.lock));
+                }
                 Some(SupervisorEvent::NotAcquired(AcquireError::Failed(failures))) => {
                     let reasons: Vec<String> =
                         failures.iter().map(|(node, error)| node.diagnose_error(error)).collect();
@@ -152,6 +175,7 @@ impl JobSupervisor {
             match self.next_event(Some(deadline)) {
                 Some(SupervisorEvent::Released(outcome)) => return outcome,
                 Some(SupervisorEvent::NotAcquired(_)) => return ReleaseOutcome::NotHeld,
+                Some(SupervisorEvent::Signal(received)) => self.received_signals.add(received.signal),
                 Some(_) => {}
                 None => return ReleaseOutcome::Failed,
             }
@@ -160,14 +184,32 @@ impl JobSupervisor {
 
     fn run_job(&mut self, fence: u64, lease: ConfirmedLease) -> io::Result<ExitCode> {
         let mut schedule = KillSchedule::new(lease, self.holder.options.grace);
-        let status = SupervisedJob::spawn(&self.holder, fence).map(|job| self.supervise(job, &mut schedule));
-        let mut is_lost = schedule.lock_loss.is_some();
+        let job = SupervisedJob::spawn(&self.holder, fence).map(|mut job| {
+            self.supervise(&mut job, &mut schedule);
+            (job.exit_status.unwrap_or(EXIT_FAILURE), job.fatal_signals)
+        });
+        self.end_lock(schedule.lock_loss.is_some());
+        for printer in self.printers.drain(..) {
+            let _ = printer.join();
+        }
+        let (status, fatal_signals) = job?;
+        // Looked for after the release, because a signal for the process group can end the job before the wrapper has relayed it.
+        let fatal_signal = fatal_signals.iter().find(|signal| self.received_signals.contains(*signal));
+        if let (None, Some(signal)) = (self.stop, fatal_signal) {
+            print_error(format!("{signal} has killed a process that the command left running"));
+            self.stop = Some(Stop::Signal(signal));
+        }
+        Ok(ExitCode::from(self.stop.map_or(status, |stop| stop.exit_status(status))))
+    }
+
+    /// Releases the lock after the job, and says if that has failed.
+    fn end_lock(&mut self, is_lost: bool) {
         let released = self.release_lock(if is_lost { RELEASE_ON_ABORT_TIMEOUT } else { RELEASE_TIMEOUT });
         let key = &self.holder.options.lock.key;
         match released {
             ReleaseOutcome::NotHeld if !is_lost => {
                 print_error(format!("the lock '{key}' was lost before the command ended"));
-                is_lost = true;
+                self.stop.get_or_insert(Stop::LockLost);
             }
             ReleaseOutcome::KeptShorter { lease } => print_error(format!(
                 "'{key}' stays locked for only {} more; raise max_ttl or max_hold, or lower --at-least",
@@ -181,43 +223,42 @@ impl JobSupervisor {
             }
             _ => {}
         }
-        if let Some(reporter) = self.stop_printer.take() {
-            let _ = reporter.join();
-        }
-        let status = status.map(|status| if self.is_overtime { EXIT_OVERTIME } else { status });
-        // Losing the lock is a failure even if the command succeeded.
-        status.map(|status| ExitCode::from(if is_lost && status == 0 { EXIT_FAILURE } else { status }))
     }
 
-    /// Runs the command, stops it if the lock is lost, and returns its exit status once all its descendants have exited too.
-    fn supervise(&mut self, mut job: SupervisedJob, schedule: &mut KillSchedule) -> u8 {
+    /// Runs the command, stops the job if the lock is lost, and returns when the job's last process has exited.
+    fn supervise(&mut self, job: &mut SupervisedJob, schedule: &mut KillSchedule) {
         if schedule.due_action(Instant::now()).0 == ChildProcessAction::Run {
             self.has_job_started = true;
             job.start();
         }
         let mut last_action = ChildProcessAction::Run;
         let mut next_scan_at = Instant::now();
+        let mut notice_at = None;
         let max_time = self.holder.options.max_time.map(|max_time| (max_time, Instant::now() + max_time));
         while job.reap_children() {
             let now = Instant::now();
-            if job.exit_status.is_some() {
-                schedule.start_grace_period(now);
+            if let (Some(status), Members::All, None) = (job.exit_status, job.members, self.stop) {
+                self.handle_command_exit(status, job, schedule);
+                notice_at = Some(now + LEFTOVERS_NOTICE_DELAY);
+                continue;
             }
-            let (action, mut wake_at) = schedule.due_action(now);
-            self.report_lock_loss(schedule);
-            match max_time.filter(|_| action == ChildProcessAction::Run) {
-                Some((max_time, ends_at)) if ends_at <= now => {
-                    self.is_overtime = true;
-                    self.report_stop(format!("the command has run for {}, its --max-time", format_duration(max_time)));
-                    schedule.start_grace_period(now);
-                    continue;
+            if let Some((max_time, _)) = max_time.filter(|(_, ends_at)| *ends_at <= now) {
+                let reason = format!("the command has run for {}, its --max-time", format_duration(max_time));
+                self.stop_job(Stop::Overtime, reason, job, schedule);
+            }
+            let (action, deadline) = schedule.due_action(now);
+            self.stop_if_lost(job, schedule);
+            let mut wake_times = Vec::from_iter(deadline);
+            if action == ChildProcessAction::Run {
+                wake_times.extend(max_time.map(|(_, ends_at)| ends_at));
+                if notice_at.take_if(|at| *at <= now).is_some() {
+                    self.report_leftovers(job);
                 }
-                Some((_, ends_at)) => wake_at = Some(wake_at.map_or(ends_at, |at| at.min(ends_at))),
-                None => {}
-            }
+                let pause =
+                    if notice_at.is_some() { process_tree::PROCESS_SCAN_INTERVAL } else { LEFTOVERS_SCAN_INTERVAL };
+                wake_times.extend(job.exit_status.map(|_| now + pause));
             // A scan is slow on a busy host, and must not delay the SIGKILL.
-            let is_kill_near = action == last_action && wake_at.is_some_and(|at| at < now + LAST_SCAN_MARGIN);
-            if action != ChildProcessAction::Run && !is_kill_near {
+            } else if action != last_action || deadline.is_none_or(|at| at >= now + LAST_SCAN_MARGIN) {
                 if action != last_action || next_scan_at <= now {
                     match action {
                         ChildProcessAction::Kill => job.kill(),
@@ -225,34 +266,85 @@ impl JobSupervisor {
                     }
                     (last_action, next_scan_at) = (action, Instant::now() + process_tree::PROCESS_SCAN_INTERVAL);
                 }
-                wake_at = Some(wake_at.map_or(next_scan_at, |at| at.min(next_scan_at)));
+                wake_times.push(next_scan_at);
             }
-            for event in self.next_event(wake_at).into_iter().chain(self.events.try_iter()) {
-                match event {
-                    SupervisorEvent::Signal(received) => job.forward_signal(received),
-                    SupervisorEvent::WrapperDied => schedule.start_grace_period(Instant::now()),
-                    SupervisorEvent::Confirmed(lease) => (schedule.lease, schedule.renewal_refusal) = (lease, None),
-                    SupervisorEvent::RenewalRefused(reason) => schedule.renewal_refusal = Some(reason),
-                    SupervisorEvent::Lost(loss) => schedule.record_lock_loss(loss, Instant::now()),
-                    _ => {}
+            let first_event = self.next_event(wake_times.into_iter().min());
+            for event in first_event.into_iter().chain(self.events.try_iter()).collect::<Vec<_>>() {
+                self.handle_event(event, job, schedule);
+            }
+        }
+        self.stop_if_lost(job, schedule);
+    }
+
+    /// Decides about the processes that the command has left running.
+    fn handle_command_exit(&mut self, status: u8, job: &mut SupervisedJob, schedule: &mut KillSchedule) {
+        match find_interruption(status, self.received_signals) {
+            Some(signal) => {
+                self.stop_job(Stop::Signal(signal), format!("{signal} has ended the command"), job, schedule)
+            }
+            None if self.holder.options.close => job.members = Members::None,
+            None => job.members = Members::InSession,
+        }
+    }
+
+    fn handle_event(&mut self, event: SupervisorEvent, job: &SupervisedJob, schedule: &mut KillSchedule) {
+        match event {
+            SupervisorEvent::Signal(received @ ReceivedSignal { signal, .. }) => {
+                let is_ignored = signals::is_signal_ignored(signal);
+                self.received_signals.extend((!is_ignored).then_some(signal));
+                match job.exit_status {
+                    Some(_) if is_ignored || self.stop.is_some() => {}
+                    Some(_) if stops_leftovers(signal) => {
+                        self.stop_job(Stop::Signal(signal), format!("exec has got {signal}"), job, schedule);
+                    }
+                    _ => job.forward_signal(received),
                 }
             }
+            SupervisorEvent::WrapperDied => {
+                self.stop_job(Stop::WrapperDied, "exec was killed".to_owned(), job, schedule)
+            }
+            SupervisorEvent::Confirmed(lease) => (schedule.lease, schedule.renewal_refusal) = (lease, None),
+            SupervisorEvent::RenewalRefused(reason) => schedule.renewal_refusal = Some(reason),
+            SupervisorEvent::Lost(loss) => {
+                schedule.record_lock_loss(loss, Instant::now());
+                self.stop_if_lost(job, schedule);
+            }
+            _ => {}
         }
-        self.report_lock_loss(schedule);
-        job.exit_status.unwrap_or(EXIT_FAILURE)
     }
 
-    fn report_lock_loss(&mut self, schedule: &KillSchedule) {
+    fn stop_if_lost(&mut self, job: &SupervisedJob, schedule: &mut KillSchedule) {
         if let Some(reason) = schedule.lock_loss.as_ref().map(LockLoss::reason) {
-            self.report_stop(format!("the lock '{}' is lost ({reason})", self.holder.options.lock.key));
+            let reason = format!("the lock '{}' is lost ({reason})", self.holder.options.lock.key);
+            self.stop_job(Stop::LockLost, reason, job, schedule);
         }
     }
 
-    /// Prints why the job is stopped, unless an earlier reason has been printed.
-    fn report_stop(&mut self, reason: String) {
-        if self.stop_printer.is_none() {
-            self.stop_printer =
-                thread::Builder::new().spawn(move || print_error(reason + "; stopping the command")).ok();
+    /// Starts the grace period and says why, unless the job is already being stopped.
+    fn stop_job(&mut self, stop: Stop, reason: String, job: &SupervisedJob, schedule: &mut KillSchedule) {
+        if self.stop.is_none() {
+            self.stop = Some(stop);
+            schedule.start_grace_period(Instant::now());
+            let what =
+                if job.exit_status.is_some() { "the processes that the command left running" } else { "the command" };
+            self.print(format!("{reason}; stopping {what}"));
         }
+    }
+
+    fn report_leftovers(&mut self, job: &SupervisedJob) {
+        let processes = job.processes();
+        let named =
+            processes.iter().take(MAX_NAMED_LEFTOVERS).map(|process| format!("{} ({})", process.name, process.pid));
+        let more = (processes.len() > MAX_NAMED_LEFTOVERS).then(|| "and more".to_owned());
+        self.print(format!(
+            "the command has exited; keeping '{}' and waiting for the processes that it left running: {}. With -o, they \
+             would go on without the lock",
+            self.holder.options.lock.key,
+            named.chain(more).collect::<Vec<_>>().join(", ")
+        ));
+    }
+
+    fn print(&mut self, message: String) {
+        self.printers.extend(thread::Builder::new().spawn(move || print_error(message)).ok());
     }
 }

@@ -2,12 +2,10 @@
 
 use std::io::{self, Write};
 
-use lockgate_core::domain::owner_matches;
-
 use super::listing::{ListedLock, LockPrinter, OutputFormat, table_cell};
 use super::record::LockRecord;
 use crate::cli::args::LockFilter;
-use crate::cli::output::{CliResult, fail, print, usage_error};
+use crate::cli::output::{CliResult, Gaps, fail, print, usage_error};
 
 /// Where the holds are: on the upstream, or behind a node.
 pub(super) trait HoldSource {
@@ -15,7 +13,7 @@ pub(super) trait HoldSource {
     const IS_NODE: bool;
 
     /// One entry for each holder of each matching lock.
-    fn list_holds(&mut self, filter: &LockFilter) -> CliResult<Vec<ListedLock>>;
+    fn list_holds(&mut self, filter: &LockFilter) -> CliResult<(Vec<ListedLock>, Gaps)>;
 
     /// The owner as a list shows it.
     fn shown_owner(&self, hold: &LockRecord) -> Vec<u8>;
@@ -24,43 +22,40 @@ pub(super) trait HoldSource {
     fn force_hold(&mut self, hold: &LockRecord) -> CliResult<bool>;
 }
 
-/// Frees nothing unless the list is complete, and stops at the first error.
+/// Frees nothing if the list fails, and stops at the first error. If the list may lack locks, it frees those that it has and then fails.
 pub(super) fn force_matching<S: HoldSource>(
     source: &mut S,
     (filter, client): (&LockFilter, Option<&str>),
     is_confirmed: bool,
 ) -> CliResult {
-    match client {
-        Some("") => return Err(usage_error("--client is empty, perhaps from an unset variable; name a client")),
-        Some(_) if !S::IS_NODE => {
-            return Err(usage_error("only a node knows its clients; use --connect, not --upstream"));
-        }
-        _ => {}
+    if client.is_some() && !S::IS_NODE {
+        return Err(usage_error("only a node knows its clients; use --connect, not --upstream"));
     }
-    if [&filter.owner, &filter.pattern].into_iter().flatten().any(String::is_empty) {
-        return Err(usage_error(
-            "--owner or --match is empty, perhaps from an unset variable; name an owner or a pattern",
-        ));
-    }
-    let mut holds = source.list_holds(&LockFilter { pattern: filter.pattern.clone(), owner: None })?;
-    if let Some(wanted) = &filter.owner {
-        holds.retain(|hold| owner_matches(&source.shown_owner(&hold.record), wanted.as_bytes()));
-    }
+    let (mut holds, mut gaps) = source.list_holds(filter)?;
     let unknown = holds.iter().filter(|hold| hold.client.describe().is_empty()).count();
     if client.is_some() && unknown > 0 {
-        eprintln!("note: --client cannot select {unknown} of the locks, because no running node knows their clients");
+        gaps.add([format!(
+            "--client cannot select {unknown} of the locks, because no running node knows their clients"
+        )]);
     }
     holds.retain(|hold| client.is_none_or(|wanted| hold.client.matches(wanted)));
-    if holds.is_empty() {
+    let outcome = if holds.is_empty() {
         let hint = "; --owner takes a name as 'locks list' shows it, or its leading parts, such as HOST:PID";
-        return print(&format!("no held lock matches{}\n", if filter.owner.is_some() { hint } else { "" }));
-    }
+        print(&format!("no held lock matches{}\n", if filter.owner.is_some() { hint } else { "" }))
+    } else {
+        force_holds(source, holds, is_confirmed)
+    };
+    gaps.report().and(outcome)
+}
+
+fn force_holds<S: HoldSource>(source: &mut S, mut holds: Vec<ListedLock>, is_confirmed: bool) -> CliResult {
     holds.sort_by(|one, other| one.record.key.cmp(&other.record.key));
     LockPrinter::new(OutputFormat::Table, S::IS_NODE).print_all(|visit| {
         holds.iter().try_for_each(|hold| {
             let record = LockRecord { owner: source.shown_owner(&hold.record), ..hold.record.clone() };
             visit(ListedLock { record, ..hold.clone() }).map_err(fail)
-        })
+        })?;
+        Ok(Gaps::default())
     })?;
     if !is_confirmed {
         confirm_force(holds.len())?;

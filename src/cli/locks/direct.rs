@@ -1,26 +1,23 @@
 //! Lists and force-releases locks directly on the upstream. Needs no running Lockgate.
 
 use std::collections::{HashMap, HashSet};
-use std::slice;
 
 use super::bulk_force::HoldSource;
+use super::detected::DetectedLocks;
 use super::listing::{ListedLock, LockVisitor, report_io_error, table_cell};
 use super::record::{LockKind, LockRecord};
 use crate::cli::args::LockFilter;
 use crate::cli::direct::{DirectConnection, ScannedStringKey, StringPage};
-use crate::cli::output::{CliResult, fail, print};
+use crate::cli::output::{CliResult, Gaps, fail, print};
 use crate::cli::rules::{find_rule, has_long_locks, is_lock_by_default, is_lock_by_name, shown_owner};
 use crate::cli::upstream::{MasterConnections, block_on};
 use lockgate_config::RuleConfig;
-use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, WallClock};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::text::escape;
 use lockgate_core::value::owner_of;
 use lockgate_resp::commands::glob;
-use lockgate_store::companion::DETECTED_KEY;
-use lockgate_store::detected::{Detected, read_detected};
 use lockgate_store::{HeldLock, HoldSelection, HolderOutcome, KeyLayout, ScriptContext, Store};
 use lockgate_telemetry::log::print_error;
 use lockgate_upstream::call::caller::CustomLink;
@@ -31,19 +28,19 @@ const MAX_LOCK_VALUE_BYTES: usize = 64 << 10;
 pub(super) struct DirectLocks<'a> {
     pub masters: &'a MasterConnections,
     pub rules: &'a [RuleConfig],
+    pub detected: DetectedLocks<'a>,
 }
 
 impl DirectLocks<'_> {
-    /// Releases each lock regardless of its holder, and hands it over to the next waiter. `in_url_db` is where the nodes store what they
-    /// have detected.
-    pub(super) fn force(&self, keys: &[String], in_url_db: &MasterConnections) -> CliResult {
-        let DirectLocks { masters, rules } = self;
+    /// Releases each lock regardless of its holder, and hands it over to the next waiter.
+    pub(super) fn force(&self, keys: &[String]) -> CliResult {
+        let DirectLocks { masters, rules, .. } = self;
         let store = masters.lock_store(masters.cluster_slots.is_some()).map_err(fail)?;
         let mut status = Ok(());
         for name in keys {
             let connection = masters.master_for_key(name.as_bytes());
             let key = LockKey::new(connection.db, name.as_bytes());
-            let is_rule_key = is_lock_by_name(rules, &key.name) || self.is_detected_lock(&store, &key, in_url_db);
+            let is_rule_key = is_lock_by_name(rules, &key.name) || self.is_detected_lock(&store, &key);
             match block_on(store.release(&connection.caller(), &key, None, None, &[], script_context(), is_rule_key)) {
                 Ok(freed) if freed.outcome == HolderOutcome::Applied => {
                     let record =
@@ -73,26 +70,18 @@ impl DirectLocks<'_> {
     }
 
     /// Calls `visit` like [`Self::for_each`], with owners in place of the values that contain them.
-    pub(super) fn for_each_shown(&self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
+    pub(super) fn for_each_shown(&self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult<Gaps> {
         self.for_each(filter, &mut |mut lock| {
             lock.record.owner = self.owner_of(&lock.record);
             visit(lock)
         })
     }
 
-    /// Whether `key` is of a family that the nodes have detected, and has a token and an expiry.
-    fn is_detected_lock(&self, store: &Store, key: &LockKey, in_url_db: &MasterConnections) -> bool {
-        let detected_scope = || {
-            let Detected { families, .. } =
-                block_on(read_detected(&in_url_db.master_for_key(DETECTED_KEY).caller())).unwrap_or_default();
-            families.iter().find(|family| family.has_key(key)).map(|family| KeyScope::Detected(family.tokens))
-        };
+    fn is_detected_lock(&self, store: &Store, key: &LockKey) -> bool {
         let read =
             || block_on(store.read_holder(&self.masters.master_for_key(&key.name).caller(), key, true)).ok().flatten();
-        let has_token = |scope: KeyScope| {
-            read().is_some_and(|held| scope.is_lock_attempt(&held.value, held.left_ms.is_some(), false))
-        };
-        find_rule(self.rules, &key.name).is_some() && detected_scope().is_some_and(has_token)
+        find_rule(self.rules, &key.name).is_some()
+            && read().is_some_and(|held| self.detected.has_string(&key.name, &held.value, held.left_ms.is_some()))
     }
 
     /// The holds in a string of which the scan has read the start.
@@ -123,11 +112,7 @@ impl DirectLocks<'_> {
             Some(layout) => layout,
             None => *known_layout.insert(self.masters.lock_store(self.masters.cluster_slots.is_some())?.key_layout()),
         };
-        let masters = match self.masters.cluster_slots {
-            Some(_) => slice::from_ref(self.masters.master_for_key(&record.key)),
-            None => &self.masters.connections,
-        };
-        for master in masters {
+        for master in self.masters.masters_for_key(&record.key) {
             let queue = layout.queue_key(&LockKey::new(master.db, &record.key));
             if master.query(&[&b"EXISTS"[..], &queue])? == redis::Value::Int(1) {
                 return Ok(false);
@@ -136,45 +121,25 @@ impl DirectLocks<'_> {
         Ok(true)
     }
 
-    /// Calls `visit` with each lock that matches `filter`. A string key counts as a lock if its value has Lockgate's format, or if its name
-    /// matches a rule and it [cannot be data](Self::may_be_data).
-    pub(super) fn for_each(&self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
-        let DirectLocks { masters, rules } = self;
-        let is_selected = |record: &LockRecord| {
-            (matches!(record.kind, LockKind::Fenced { .. }) || is_lock_by_name(rules, &record.key))
-                && filter.owner.as_ref().is_none_or(|owner| owner.as_bytes() == self.owner_of(record))
-                && filter.pattern.as_ref().is_none_or(|glob| glob::matches(glob.as_bytes(), &record.key))
-        };
+    /// Calls `visit` with each lock that matches `filter`, and returns why there may be others.
+    pub(super) fn for_each(&self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult<Gaps> {
+        let masters = self.masters;
         let mut options = vec!["COUNT", "1000", "TYPE", "string"];
         options.extend(filter.pattern.iter().flat_map(|pattern| ["MATCH", pattern]));
         // Tracks which masters have each lock and which keys were visited, because `SCAN` may return a key twice, even with different holders.
         let mut masters_by_hold = HashMap::<_, HashSet<usize>>::new();
         let mut visited = HashSet::new();
         let mut denied = DeniedKeys::default();
-        let mut possible_data_count = 0;
+        let mut gaps = Gaps::default();
         let mut known_layout = None;
         for (master, connection) in masters.connections.iter().enumerate() {
-            if let Err(error) = connection.keep_idle_times() {
-                return report_io_error(&error);
-            }
+            connection.keep_idle_times().map_err(fail)?;
             let mut next = Some(b"0".to_vec());
             while let Some(cursor) = next {
-                let StringPage { strings, denied_keys, next: next_cursor } =
-                    match connection.scan_string_keys(&cursor, &options, MAX_LOCK_VALUE_BYTES) {
-                        Ok(page) => page.map_err(fail)?,
-                        Err(error) => return report_io_error(&error),
-                    };
-                denied.add(&denied_keys, rules);
-                let mut records = Vec::new();
-                for string in &strings {
-                    let holds = self.read_holds(connection, string)?;
-                    records.extend(
-                        holds
-                            .iter()
-                            .filter_map(|hold| LockRecord::from_redis_value(&string.key, &hold.value, hold.left_ms)),
-                    );
-                }
-                for record in records.into_iter().filter(is_selected) {
+                let page = connection.scan_string_keys(&cursor, &options, MAX_LOCK_VALUE_BYTES).map_err(fail)?;
+                let StringPage { strings, denied_keys, next: next_cursor } = page.map_err(fail)?;
+                denied.add(&denied_keys, self.rules);
+                for record in self.select_holds(connection, &strings, filter)? {
                     let hold = (record.key.clone(), record.owner.clone(), record.kind.clone());
                     let holding = masters_by_hold.entry(hold).or_default();
                     holding.insert(master);
@@ -182,22 +147,85 @@ impl DirectLocks<'_> {
                     if holding.len() != masters.quorum_size || !visited.insert((record.key.clone(), shared_owner)) {
                         continue;
                     }
-                    if self.may_be_data(&record, &mut known_layout).map_err(fail)? {
-                        possible_data_count += 1;
+                    if let Some(doubt) = self.find_doubt(&record, &mut known_layout).map_err(fail)? {
+                        gaps.add([doubt.to_owned()]);
                     } else if let Err(error) = visit(record.into()) {
-                        return report_io_error(&error);
+                        return report_io_error(&error).map(|()| Gaps::default());
                     }
                 }
                 next = next_cursor;
             }
         }
-        if possible_data_count > 0 {
-            print_error(format_args!(
-                "skipped the strings without an expiry that only a default rule matches ({possible_data_count}); they may be \
-                 data, and with --connect a node lists those that were taken like a lock"
+        let needs_missing_master =
+            |count: usize| count < masters.quorum_size && count + masters.failures.len() >= masters.quorum_size;
+        if masters_by_hold.values().any(|holding| needs_missing_master(holding.len())) {
+            gaps.add(["skipped the locks that need an unreachable master for their majority".to_owned()]);
+        }
+        gaps.add(self.find_unseen_locks(filter));
+        denied.report().map(|()| gaps)
+    }
+
+    /// The holds that `filter` selects. A string counts if its value has Lockgate's format, if a rule declares it, or if it is detected.
+    fn select_holds(
+        &self,
+        connection: &DirectConnection,
+        strings: &[ScannedStringKey],
+        filter: &LockFilter,
+    ) -> CliResult<Vec<LockRecord>> {
+        let mut records = Vec::new();
+        for string in strings {
+            let holds = self.read_holds(connection, string)?;
+            records.extend(
+                holds.iter().filter_map(|hold| LockRecord::from_redis_value(&string.key, &hold.value, hold.left_ms)),
+            );
+        }
+        records.retain(|record| {
+            let is_lock = record.kind != LockKind::SetNx
+                || is_lock_by_name(self.rules, &record.key)
+                || self.detected.has_string(&record.key, &record.owner, record.ttl_ms.is_some());
+            is_lock
+                && filter.selects_owner(&self.owner_of(record))
+                && filter.pattern.as_ref().is_none_or(|glob| glob::matches(glob.as_bytes(), &record.key))
+        });
+        Ok(records)
+    }
+
+    /// Why `record` is left out, if only a node could tell it from data.
+    fn find_doubt(
+        &self,
+        record: &LockRecord,
+        known_layout: &mut Option<KeyLayout>,
+    ) -> anyhow::Result<Option<&'static str>> {
+        if record.kind == LockKind::SetNx && find_rule(self.rules, &record.key).is_none() {
+            return Ok(Some(
+                "skipped the locks that nodes have detected, because no rule here matches them; give the nodes' --fair or \
+                 --config, or use --connect",
             ));
         }
-        denied.report()
+        Ok(self.may_be_data(record, known_layout)?.then_some(
+            "skipped the strings without an expiry that only a default rule matches; with --connect, a node lists those \
+             that were taken like a lock. A rule can declare them to be locks or data",
+        ))
+    }
+
+    /// Why there are locks, or may be, that a scan for strings does not find.
+    fn find_unseen_locks(&self, filter: &LockFilter) -> Vec<String> {
+        let mut gaps = Vec::from_iter(
+            self.detected.read_error.iter().map(|error| format!("cannot read what the nodes have detected: {error}")),
+        );
+        if self.masters.cluster_slots.as_ref().is_some_and(|slots| !slots.is_complete()) {
+            gaps.push("some slots of the cluster have no master".to_owned());
+        }
+        let search = |master| {
+            self.detected
+                .find_collection(master, filter.pattern.as_deref(), |holder| filter.selects_owner(holder))
+                .transpose()
+        };
+        gaps.extend(self.masters.connections.iter().find_map(search).map(|found| match found {
+            Ok(key) => format!("skipped the locks in hashes and sorted sets, such as '{}'; with --connect, a node lists and frees them", table_cell(&key)),
+            Err(error) => format!("cannot look for locks in hashes and sorted sets: {error}"),
+        }));
+        gaps
     }
 }
 
@@ -217,13 +245,13 @@ impl<'a> DirectHolds<'a> {
 impl HoldSource for DirectHolds<'_> {
     const IS_NODE: bool = false;
 
-    fn list_holds(&mut self, filter: &LockFilter) -> CliResult<Vec<ListedLock>> {
+    fn list_holds(&mut self, filter: &LockFilter) -> CliResult<(Vec<ListedLock>, Gaps)> {
         let mut holds = Vec::new();
-        self.locks.for_each(filter, &mut |lock| {
+        let gaps = self.locks.for_each(filter, &mut |lock| {
             holds.push(lock);
             Ok(())
         })?;
-        Ok(holds)
+        Ok((holds, gaps))
     }
 
     fn shown_owner(&self, hold: &LockRecord) -> Vec<u8> {
@@ -235,7 +263,7 @@ impl HoldSource for DirectHolds<'_> {
         let DirectHolds { locks, store } = &*self;
         let connection = locks.masters.master_for_key(&hold.key);
         let key = LockKey::new(connection.db, &hold.key);
-        let is_rule_key = is_lock_by_name(locks.rules, &hold.key);
+        let is_rule_key = find_rule(locks.rules, &hold.key).is_some() && hold.kind == LockKind::SetNx;
         block_on(store.release(
             &connection.caller(),
             &key,

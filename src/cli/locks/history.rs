@@ -7,7 +7,7 @@ use super::node::NodeLocks;
 use crate::cli::args::HistoryOptions;
 use crate::cli::client::{ValueExt, unexpected_reply};
 use crate::cli::fields::{ClientIdentity, map_bytes, map_text, map_u64, reply_to_json};
-use crate::cli::output::{CliResult, fail, print, print_json, usage_error};
+use crate::cli::output::{CliResult, Gaps, fail, print, print_json, usage_error};
 use crate::cli::table::{format_duration_ms, format_table, format_utc, now_ms};
 
 const COLUMNS: [&str; 8] = ["TIME", "AGO", "EVENT", "OWNER", "WAITED/HELD", "CLIENT", "NODE", "FENCE"];
@@ -20,13 +20,19 @@ pub(super) fn print_history(node: &mut NodeLocks<'_>, options: &HistoryOptions) 
         return Err(usage_error("--since is later than --until; swap them"));
     }
     let request = history_request(options, since_ms, until_ms);
-    let reply = node.call(&request.iter().map(String::as_bytes).collect::<Vec<_>>())?;
+    let find_missing =
+        |reply: &Value| reply.as_array().unwrap_or_default().iter().filter_map(describe_missing).collect();
+    let (reply, missing) =
+        node.ask_all_nodes(&request.iter().map(String::as_bytes).collect::<Vec<_>>(), find_missing)?;
+    let mut gaps = Gaps::default();
+    gaps.add(missing);
     let Value::Array(entries) = &reply else { return Err(fail(unexpected_reply(&reply))) };
     if options.json {
-        return print_json(entries.iter().map(reply_to_json).collect());
+        return print_json(entries.iter().map(reply_to_json).collect()).and(gaps.report());
     }
-    let mut notes: Vec<String> = entries.iter().filter_map(describe_notice).collect();
-    let events: Vec<&Value> = entries.iter().filter(|entry| describe_notice(entry).is_none()).collect();
+    let mut notes: Vec<String> = entries.iter().filter_map(describe_start).collect();
+    let events: Vec<&Value> =
+        entries.iter().filter(|entry| !map_text(entry, "event").starts_with("history_")).collect();
     if events.len() >= options.count as usize {
         notes.push(format!("these are the latest {} events; raise --count for more\n", options.count));
     } else if entries.iter().any(|entry| map_text(entry, "event") == "history_start") {
@@ -35,7 +41,7 @@ pub(super) fn print_history(node: &mut NodeLocks<'_>, options: &HistoryOptions) 
         let start_ms = node.history_since_ms(key.as_bytes());
         notes.extend(start_ms.map(|at| format!("the history reaches back to {}\n", format_utc(at))));
     }
-    print(&(format_events(&events, options.key.is_none(), now_ms) + &notes.concat()))
+    print(&(format_events(&events, options.key.is_none(), now_ms) + &notes.concat())).and(gaps.report())
 }
 
 fn history_request(options: &HistoryOptions, since_ms: Option<u64>, until_ms: Option<u64>) -> Vec<String> {
@@ -78,16 +84,15 @@ fn describe_other_holder(event: &Value) -> String {
     }
 }
 
-/// A line of text, if `entry` says that the history is incomplete.
-fn describe_notice(entry: &Value) -> Option<String> {
-    let node = map_text(entry, "node");
-    match entry.get("event")?.as_bytes()? {
-        b"history_start" => {
-            Some(format!("the history of node {node} reaches back to {}\n", format_utc(map_u64(entry, "at")?)))
-        }
-        b"history_missing" => Some(format!("events of node {node} are missing: {}\n", map_text(entry, "reason"))),
-        _ => None,
-    }
+/// A line of text, if `entry` says that a node keeps no earlier events.
+fn describe_start(entry: &Value) -> Option<String> {
+    let start_ms = map_u64(entry, "at").filter(|_| map_text(entry, "event") == "history_start")?;
+    Some(format!("the history of node {} reaches back to {}\n", map_text(entry, "node"), format_utc(start_ms)))
+}
+
+fn describe_missing(entry: &Value) -> Option<String> {
+    (map_text(entry, "event") == "history_missing")
+        .then(|| format!("events of node {} are missing: {}", map_text(entry, "node"), map_text(entry, "reason")))
 }
 
 fn event_cells(event: &Value, now_ms: u64) -> Vec<String> {

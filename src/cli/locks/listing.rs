@@ -4,7 +4,7 @@ use std::io::{self, BufWriter, StdoutLock, Write};
 
 use super::record::{LockKind, LockRecord};
 use crate::cli::fields::ClientIdentity;
-use crate::cli::output::{CliResult, fail, print};
+use crate::cli::output::{CliResult, Gaps, fail, print};
 use crate::cli::table::{escape_truncated, format_duration_ms, format_table, now_ms};
 use lockgate_core::text::escape_json;
 
@@ -66,16 +66,17 @@ impl LockPrinter {
         LockPrinter { format, has_node_columns, rows: Vec::new(), out: BufWriter::new(io::stdout().lock()) }
     }
 
-    /// Prints the locks that `list` passes to its visitor.
-    pub(super) fn print_all(mut self, list: impl FnOnce(LockVisitor<'_>) -> CliResult) -> CliResult {
-        let status = list(&mut |lock| self.add(&lock));
+    /// Prints the locks that `list` passes to its visitor, and then fails if there may be others.
+    pub(super) fn print_all(mut self, list: impl FnOnce(LockVisitor<'_>) -> CliResult<Gaps>) -> CliResult {
+        let gaps = list(&mut |lock| self.add(&lock));
         if self.format != OutputFormat::Table {
-            return self.out.flush().map_or_else(|error| report_io_error(&error), |()| status);
+            return self.out.flush().map_or_else(|error| report_io_error(&error), |()| gaps?.report());
         }
-        status?;
+        let gaps = gaps?;
         self.rows.sort();
         let node_columns: &[&str] = if self.has_node_columns { &NODE_COLUMNS } else { &[] };
-        print(&format_table(&[&COLUMNS, node_columns].concat(), &[2, 7], &self.rows))
+        print(&format_table(&[&COLUMNS, node_columns].concat(), &[2, 7], &self.rows))?;
+        gaps.report()
     }
 
     fn add(&mut self, lock: &ListedLock) -> io::Result<()> {

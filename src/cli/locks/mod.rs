@@ -1,6 +1,8 @@
 //! `lockgate locks`: lists, exports, imports and force-releases locks, on the upstream or through a node, shows their history and profile, and freezes locks.
 
+mod acquire;
 mod bulk_force;
+mod detected;
 mod direct;
 mod end_guard;
 mod forget;
@@ -12,13 +14,17 @@ mod node;
 mod own_node;
 mod profile;
 mod record;
+mod rivals;
 mod steps;
 
 use super::args::{ConnectArgs, LocksCommand};
-use super::connect::{connect_urls, resolve_nodes, select_node};
+use super::client::ServerTarget;
+use super::config_flags::{allow_only, refuse_tls_flags};
+use super::connect::{connect_urls, resolve_nodes, resolve_nodes_of, select_node};
 use super::direct::REPLY_TIMEOUT;
 use super::output::{CliResult, fail, load_config};
 use super::upstream::{MasterConnections, resolve_master};
+use detected::DetectedLocks;
 use direct::{DirectHolds, DirectLocks};
 use futures_util::FutureExt;
 use listing::{LockPrinter, OutputFormat};
@@ -29,23 +35,28 @@ use lockgate_upstream::embedded;
 use node::NodeLocks;
 
 pub(super) fn run_locks_command(sources: &ConfigSources, connect: &ConnectArgs, command: &LocksCommand) -> CliResult {
-    use LocksCommand::{Acquire, EndGuard, Extend, Forget, Freeze, Freezes, History, Profile, Release, Thaw};
-    if !connect.connect.is_empty()
-        || matches!(command, Acquire { .. } | Extend { .. } | Release(_) | EndGuard { .. })
-        || matches!(command, History(_) | Profile { .. } | Freeze { .. } | Thaw { .. } | Freezes { .. } | Forget { .. })
-    {
-        return run_through_node(sources, connect, command);
+    use LocksCommand::{Export, Force, Import, List};
+    let through_node = |resolve: &dyn Fn() -> CliResult<Vec<ServerTarget>>| {
+        allow_only(&sources.flags, &["config", "listen"], "through a node, which has its own settings")?;
+        run_through_node(&resolve()?, command)
+    };
+    let names_node = !connect.connect.is_empty() || sources.flags.listen.is_some();
+    if names_node || !matches!(command, List { .. } | Force { .. } | Export { .. } | Import { .. }) {
+        return through_node(&|| resolve_nodes(sources, connect));
     }
     let loaded = load_config(sources)?;
     // `LOCKGATE_CONNECT` may be set for other subcommands, and must not redirect one that names its upstream.
-    let names_upstream =
-        loaded.file.is_some() || sources.flags.upstream.is_some() || loaded.config.upstream != Upstream::Embedded;
+    let names_upstream = loaded.file.is_some() || loaded.config.upstream != Upstream::Embedded;
     let needs_node = match connect_urls(sources, connect).is_empty() {
         // The node at the listen address may have been given its upstream on its own command line.
         true => sources.flags.upstream.is_none() && lacks_embedded_server(&loaded.config),
         false => !names_upstream,
     };
-    if needs_node { run_through_node(sources, connect, command) } else { run_on_upstream(&loaded.config, command) }
+    if needs_node {
+        return through_node(&|| resolve_nodes_of(&loaded.config, sources, connect));
+    }
+    refuse_tls_flags(&connect.tls)?;
+    run_on_upstream(&loaded.config, command)
 }
 
 /// Whether the upstream is the embedded server, and that does not run. One that was killed leaves its socket behind.
@@ -67,7 +78,10 @@ fn run_on_upstream(config: &Config, command: &LocksCommand) -> CliResult {
         ));
     }
     let masters = connect(db)?;
-    let locks = DirectLocks { masters: &masters, rules: &config.lock_keys };
+    let rules = &config.lock_keys;
+    let in_url_db = (db != config.upstream.db()).then(|| connect(config.upstream.db())).transpose()?;
+    let detected = DetectedLocks::read(in_url_db.as_ref().unwrap_or(&masters), db, rules);
+    let locks = DirectLocks { masters: &masters, rules, detected };
     let list = |filter, format| LockPrinter::new(format, false).print_all(|visit| locks.for_each_shown(filter, visit));
     match command {
         LocksCommand::List { filter, json: false } => list(filter, OutputFormat::Table),
@@ -83,18 +97,16 @@ fn run_on_upstream(config: &Config, command: &LocksCommand) -> CliResult {
         LocksCommand::Force { keys, filter, client, yes } if keys.is_empty() => {
             bulk_force::force_matching(&mut DirectHolds::new(locks)?, (filter, client.as_deref()), *yes)
         }
-        LocksCommand::Force { keys, .. } if db == config.upstream.db() => locks.force(keys, &masters),
-        LocksCommand::Force { keys, .. } => locks.force(keys, &connect(config.upstream.db())?),
+        LocksCommand::Force { keys, .. } => locks.force(keys),
         _ => unreachable!("the other subcommands need a node"),
     }
 }
 
-fn run_through_node(sources: &ConfigSources, connect: &ConnectArgs, command: &LocksCommand) -> CliResult {
-    let nodes = resolve_nodes(sources, connect)?;
+fn run_through_node(nodes: &[ServerTarget], command: &LocksCommand) -> CliResult {
     if let LocksCommand::Acquire { lock, owner, ttl } = command {
-        return steps::acquire(&nodes, lock, owner, *ttl);
+        return acquire::acquire(nodes, lock, owner, *ttl);
     }
-    let server = select_node(&nodes).map_err(fail)?;
+    let server = select_node(nodes).map_err(fail)?;
     let mut node = NodeLocks::connect(&server)?;
     match command {
         LocksCommand::List { filter, json } => {

@@ -11,15 +11,14 @@ use super::record::{LockKind, LockRecord};
 use crate::cli::args::LockFilter;
 use crate::cli::client::{BlockingClient, ServerTarget, ValueExt, error_text};
 use crate::cli::direct::REPLY_TIMEOUT;
-use crate::cli::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64};
-use crate::cli::lock_list::{FIRST_CURSOR, read_lock_page};
-use crate::cli::output::{CliResult, fail, print};
+use crate::cli::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64, missing_nodes};
+use crate::cli::lock_list::{FIRST_CURSOR, read_lock_page, repeat_while_incomplete, silent_node};
+use crate::cli::output::{CliResult, Gaps, fail, print};
 use lockgate_config::units::{ByteSize, parse_size};
 use lockgate_config::{Config, LimitsConfig};
 use lockgate_core::domain::{Fence, PriorityLevel};
 use lockgate_core::mode::LockMode;
 use lockgate_core::text::escape;
-use lockgate_telemetry::log::print_error;
 
 /// `LOCK.LIST` reads only 4096 bytes of a value. A lock whose owner and metadata are shorter than this is certainly complete.
 const MAX_COMPLETE_LISTED_BYTES: usize = 2048;
@@ -50,18 +49,29 @@ impl<'a> NodeLocks<'a> {
         fail(self.server.explain_error(&std::io::Error::other(error.trim_end())) + hint)
     }
 
-    pub(super) fn for_each(&mut self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
-        self.scan(filter, visit, |_, lock| Ok(Some(lock)))
+    /// Runs a command that asks all nodes. It is repeated while `find_missing` names a node, because a busy one can miss a single query.
+    pub(super) fn ask_all_nodes(
+        &mut self,
+        args: &[&[u8]],
+        find_missing: impl Fn(&Value) -> Vec<String>,
+    ) -> CliResult<(Value, Vec<String>)> {
+        let ask = || self.call(args).map(|reply| (find_missing(&reply), reply));
+        let (missing, reply) = repeat_while_incomplete(ask, |(missing, _)| missing.is_empty())?;
+        Ok((reply, missing))
+    }
+
+    pub(super) fn for_each(&mut self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult<Gaps> {
+        self.scan(filter, visit, |_, lock, _| Ok(Some(lock)))
     }
 
     /// Visits the locks that `import` can write again, each with its whole value.
-    pub(super) fn for_each_string(&mut self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
-        self.scan(filter, visit, |node, lock| {
+    pub(super) fn for_each_string(&mut self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult<Gaps> {
+        self.scan(filter, visit, |node, lock, gaps| {
             let LockRecord { key, owner, kind, .. } = &lock.record;
             let meta_len = match kind {
                 LockKind::Fenced { meta, .. } => meta.len(),
                 LockKind::SetNx if matches!(node.call(&[b"TYPE", key])?.as_bytes(), Some(b"hash" | b"zset")) => {
-                    print_error(format_args!("'{}' is not a string and cannot be exported; skipped", table_cell(key)));
+                    gaps.add([format!("'{}' is not a string and cannot be exported; skipped", table_cell(key))]);
                     return Ok(None);
                 }
                 LockKind::SetNx if lock.has_owner_pointer => return node.with_whole_value(lock),
@@ -81,52 +91,70 @@ impl<'a> NodeLocks<'a> {
         Ok(Some(lock))
     }
 
+    /// The owners are selected here, because `OWNER` of `LOCK.LIST` takes only a whole name.
     fn scan(
         &mut self,
         filter: &LockFilter,
         visit: LockVisitor<'_>,
-        prepare: impl Fn(&mut Self, ListedLock) -> CliResult<Option<ListedLock>>,
-    ) -> CliResult {
-        let options = [("MATCH", &filter.pattern), ("OWNER", &filter.owner)];
-        let options: Vec<&[u8]> = options
-            .iter()
-            .flat_map(|(name, value)| value.iter().flat_map(|value| [name.as_bytes(), value.as_bytes()]))
-            .collect();
+        prepare: impl Fn(&mut Self, ListedLock, &mut Gaps) -> CliResult<Option<ListedLock>>,
+    ) -> CliResult<Gaps> {
+        let options: Vec<&[u8]> = filter.pattern.iter().flat_map(|pattern| [b"MATCH", pattern.as_bytes()]).collect();
+        let mut gaps = Gaps::default();
+        gaps.add_silent_nodes(self.find_silent_nodes(&options)?);
         // A scan may return a key twice.
         let mut next = Some(FIRST_CURSOR.to_vec());
         let mut visited = HashSet::new();
         while let Some(cursor) = next {
-            let mut locks = Vec::new();
-            let mut groups = Vec::new();
-            let sort = |info: &Value| match &*map_text(info, "mode") {
-                "shared" | "counted" => groups.push((
-                    map_bytes(info, "key").unwrap_or_default(),
-                    map_u64(info, "limit"),
-                    map_u64(info, "waiters"),
-                )),
-                _ => locks.extend(parse_lock(info)),
-            };
-            next = read_lock_page(&mut self.client, &cursor, &options, sort)
-                .map_err(|error| fail(self.server.diagnose_error(&error)))?
-                .map_err(|error| self.report_error_reply(&error))?;
-            locks.retain(|lock| visited.insert(lock.record.key.clone()));
-            for (key, limit, waiters) in groups.into_iter().filter(|(key, ..)| visited.insert(key.clone())) {
-                let mut args: Vec<&[u8]> = vec![b"LOCK.HOLDERS", &key];
-                args.extend(filter.owner.iter().flat_map(|owner| [b"OWNER", owner.as_bytes()]));
-                let reply = self.call(&args)?;
-                for hold in reply.as_array().unwrap_or_default() {
-                    let counted = limit.and_then(|limit| LockMode::counted(limit, map_u64(hold, "permits")?));
-                    let lock = parse_hold(hold, key.clone(), counted.unwrap_or(LockMode::SHARED));
-                    locks.extend(lock.map(|lock| ListedLock { waiters: waiters.unwrap_or(0), ..lock }));
+            let is_complete = |(infos, _): &(Vec<Value>, _)| infos.iter().all(|info| missing_nodes(info).is_empty());
+            let (infos, next_cursor) = repeat_while_incomplete(|| self.read_page(&cursor, &options), is_complete)?;
+            gaps.add_silent_nodes(infos.iter().flat_map(missing_nodes));
+            for info in &infos {
+                let holds = self.read_holds(info)?;
+                if holds.first().is_none_or(|hold| !visited.insert(hold.record.key.clone())) {
+                    continue;
+                }
+                for lock in holds.into_iter().filter_map(|hold| select_owners(hold, filter)) {
+                    if let Some(Err(error)) = prepare(self, lock, &mut gaps)?.map(&mut *visit) {
+                        return report_io_error(&error).map(|()| Gaps::default());
+                    }
                 }
             }
-            for lock in locks {
-                if let Some(Err(error)) = prepare(self, lock)?.map(&mut *visit) {
-                    return report_io_error(&error);
-                }
-            }
+            next = next_cursor;
         }
-        Ok(())
+        Ok(gaps)
+    }
+
+    /// A page names a silent node only in its locks, and lacks those that only this node knows. A list with `NOSCAN` always names it.
+    fn find_silent_nodes(&mut self, options: &[&[u8]]) -> CliResult<Vec<String>> {
+        let find_missing = |reply: &Value| {
+            let gaps = reply.as_array().and_then(|parts| parts.get(2)?.as_array()).unwrap_or_default();
+            gaps.iter().filter_map(|gap| Some(silent_node(&escape(gap.as_bytes()?))?.to_owned())).collect()
+        };
+        let request = [&[b"LOCK.LIST", FIRST_CURSOR, b"COUNT", b"1", b"NOSCAN"], options].concat();
+        Ok(self.ask_all_nodes(&request, find_missing)?.1)
+    }
+
+    fn read_page(&mut self, cursor: &[u8], options: &[&[u8]]) -> CliResult<(Vec<Value>, Option<Vec<u8>>)> {
+        let mut infos = Vec::new();
+        let next = read_lock_page(&mut self.client, cursor, options, |info| infos.push(info.clone()))
+            .map_err(|error| fail(self.server.diagnose_error(&error)))?
+            .map_err(|error| self.report_error_reply(&error))?;
+        Ok((infos, next))
+    }
+
+    /// The holds of the lock that a `LOCK.INFO` map describes.
+    fn read_holds(&mut self, info: &Value) -> CliResult<Vec<ListedLock>> {
+        if !matches!(&*map_text(info, "mode"), "shared" | "counted") {
+            return Ok(Vec::from_iter(parse_lock(info)));
+        }
+        let key = map_bytes(info, "key").unwrap_or_default();
+        let reply = self.call(&[b"LOCK.HOLDERS", &key])?;
+        let parse = |hold: &Value| {
+            let counted = map_u64(info, "limit").and_then(|limit| LockMode::counted(limit, map_u64(hold, "permits")?));
+            let lock = parse_hold(hold, key.clone(), counted.unwrap_or(LockMode::SHARED))?;
+            Some(ListedLock { waiters: map_u64(info, "waiters").unwrap_or(0), ..lock })
+        };
+        Ok(reply.as_array().unwrap_or_default().iter().filter_map(parse).collect())
     }
 
     /// Releases each lock regardless of its holder. Continues after a key that fails.
@@ -182,9 +210,9 @@ impl Importer for NodeLocks<'_> {
 impl HoldSource for NodeLocks<'_> {
     const IS_NODE: bool = true;
 
-    fn list_holds(&mut self, filter: &LockFilter) -> CliResult<Vec<ListedLock>> {
+    fn list_holds(&mut self, filter: &LockFilter) -> CliResult<(Vec<ListedLock>, Gaps)> {
         let mut holds = Vec::new();
-        self.for_each(filter, &mut |mut lock| {
+        let gaps = self.for_each(filter, &mut |mut lock| {
             for owner in std::mem::take(&mut lock.other_owners) {
                 let record = LockRecord { owner, ..lock.record.clone() };
                 holds.push(ListedLock { waiters: lock.waiters, ..record.into() });
@@ -192,7 +220,7 @@ impl HoldSource for NodeLocks<'_> {
             holds.push(lock);
             Ok(())
         })?;
-        Ok(holds)
+        Ok((holds, gaps))
     }
 
     fn shown_owner(&self, hold: &LockRecord) -> Vec<u8> {
@@ -205,6 +233,16 @@ impl HoldSource for NodeLocks<'_> {
         args.extend(fence.iter().flat_map(|fence| [b"FENCE", fence.as_bytes()]));
         Ok(self.call(&args)? == Value::Int(1))
     }
+}
+
+/// Keeps the holders that `filter` selects. Returns `None` if there is none.
+fn select_owners(mut lock: ListedLock, filter: &LockFilter) -> Option<ListedLock> {
+    lock.other_owners.retain(|owner| filter.selects_owner(owner));
+    if !filter.selects_owner(&lock.record.owner) {
+        lock.record.owner = lock.other_owners.pop()?;
+        lock.client = ClientIdentity::default();
+    }
+    Some(lock)
 }
 
 /// Parses a `LOCK.INFO` map. Returns `None` if the lock is not held.

@@ -4,16 +4,24 @@ use redis::Value;
 
 use super::node::NodeLocks;
 use crate::cli::args::ProfileOrder;
-use crate::cli::client::unexpected_reply;
-use crate::cli::fields::reply_to_json;
-use crate::cli::output::{CliResult, fail, print, print_json};
+use crate::cli::client::{ValueExt, unexpected_reply};
+use crate::cli::fields::{missing_nodes, reply_to_json};
+use crate::cli::output::{CliResult, Gaps, fail, print, print_json};
 use crate::cli::profile::{PROFILE_HEADERS, ProfileRow};
 use crate::cli::table::format_table;
 
 pub(super) fn print_profile(node: &mut NodeLocks<'_>, order: ProfileOrder, count: u32, as_json: bool) -> CliResult {
-    let reply =
-        node.call(&[b"LOCK.PROFILE", b"COUNT", count.to_string().as_bytes(), b"BY", order.name().as_bytes()])?;
+    let count = count.to_string();
+    let find_missing = |reply: &Value| reply.as_array().unwrap_or_default().iter().flat_map(missing_nodes).collect();
+    let (reply, missing) = node
+        .ask_all_nodes(&[b"LOCK.PROFILE", b"COUNT", count.as_bytes(), b"BY", order.name().as_bytes()], find_missing)?;
     let Value::Array(families) = &reply else { return Err(fail(unexpected_reply(&reply))) };
+    let mut gaps = Gaps::default();
+    gaps.add(missing.iter().map(|node| format!("without the figures of {node}")));
+    print_families(families, as_json).and(gaps.report())
+}
+
+fn print_families(families: &[Value], as_json: bool) -> CliResult {
     if as_json {
         return print_json(families.iter().map(reply_to_json).collect());
     }
@@ -28,7 +36,7 @@ pub(super) fn print_profile(node: &mut NodeLocks<'_>, order: ProfileOrder, count
         family.warning.iter().try_for_each(|warning| print(&format!("{warning}\n")))?;
         family.overlaps.iter().try_for_each(|overlap| print(&format!("  {overlap}\n")))?;
     }
-    families[0].missing_nodes.iter().try_for_each(|note| print(&format!("{note}\n")))
+    Ok(())
 }
 
 fn table_cells(family: &ProfileRow) -> Vec<String> {

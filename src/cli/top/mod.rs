@@ -11,8 +11,8 @@ use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers
 
 use super::client::{BlockingClient, ServerTarget};
 use super::connect::select_node;
-use super::lock_list::LockScan;
-use super::output::{CliResult, fail, print, print_json};
+use super::lock_list::{LockScan, is_only_a_doubt, repeat_while_incomplete, silent_node};
+use super::output::{CliResult, Gaps, fail, print, print_json, usage_error};
 use super::snapshot::{LockRow, MAX_LISTED_LOCKS, Snapshot, fetch_snapshot};
 use super::table::{format_table, now_ms};
 use lockgate_telemetry::log::print_error;
@@ -20,46 +20,65 @@ use view::{LOCK_TABLE_HEADERS, TopView, lock_table_cells};
 
 /// Timeout for connecting and for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long pages without locks are read, for a single table and for each refresh.
 const TABLE_SCAN_TIME: Duration = Duration::from_millis(500);
 const REFRESH_SCAN_TIME: Duration = Duration::from_millis(100);
 
 /// Runs the live view until the user quits, or prints one snapshot for JSON output or without a terminal.
-pub(super) fn run_top_command(nodes: &[ServerTarget], interval: Duration, as_json: bool, scans: bool) -> CliResult {
+pub(super) fn run_top_command(
+    nodes: &[ServerTarget],
+    interval: Option<Duration>,
+    as_json: bool,
+    scans: bool,
+) -> CliResult {
+    let is_live = !as_json && io::stdout().is_terminal() && io::stdin().is_terminal();
+    if interval.is_some() && !is_live {
+        return Err(usage_error("--every has no effect without a terminal, where top prints one table"));
+    }
     let server = select_node(nodes).map_err(fail)?;
     let report = |error| fail(server.diagnose_error(&error));
     let mut client = server.connect(REPLY_TIMEOUT).map_err(report)?;
     let mut view = TopView::new(server.to_string());
     view.scans = scans;
-    if !as_json && io::stdout().is_terminal() && io::stdin().is_terminal() {
+    if is_live {
         // Switches to the alternate screen only after connecting, so that a connection error stays visible.
         let mut terminal = ratatui::init();
-        let result = run_live_view(&mut terminal, nodes, client, &mut view, interval);
+        let result = run_live_view(&mut terminal, nodes, client, &mut view, interval.unwrap_or(DEFAULT_INTERVAL));
         ratatui::restore();
         drop(terminal);
         return result.map_err(report);
     }
-    let snapshot = fetch_snapshot(&mut client, None, scans.then_some(&mut LockScan::while_finding(TABLE_SCAN_TIME)));
+    let fetch = || fetch_snapshot(&mut client, None, scans.then_some(&mut LockScan::while_finding(TABLE_SCAN_TIME)));
+    let snapshot = repeat_while_incomplete(fetch, |snapshot| {
+        snapshot.silent_nodes.is_empty() && snapshot.lock_list_gaps.iter().all(|gap| silent_node(gap).is_none())
+    });
     drop(client);
     view.snapshot = snapshot.map_err(report)?;
     if let Some(error) = view.snapshot.lock_list_error.take() {
         let problem = view.snapshot.health.and_then(|health| health.problem(now_ms()));
         return Err(report(io::Error::other(problem.map_or(error.clone(), |problem| format!("{error}; {problem}")))));
     }
+    let mut gaps = Gaps::default();
+    gaps.add_silent_nodes(std::mem::take(&mut view.snapshot.silent_nodes));
+    gaps.add(view.snapshot.lock_list_gaps.extract_if(.., |gap| !is_only_a_doubt(gap)));
     if view.snapshot.is_lock_list_truncated {
         let problem = match view.snapshot.locks.len() < MAX_LISTED_LOCKS && scans {
             true => "not all keys were scanned, so locks that were taken around Lockgate may be missing",
             false => "the list is truncated",
         };
-        print_error(format_args!("{problem}; 'lockgate locks list' prints all locks"));
+        gaps.add([format!("{problem}; 'lockgate locks list' prints all locks")]);
     }
     view.describe_gaps().iter().for_each(print_error);
     view.snapshot.describe_freezes().iter().for_each(|freeze| print_error(format_args!("freeze {freeze}")));
+    let locks = view.visible_locks().into_iter();
     if as_json {
-        return print_json(view.visible_locks().into_iter().map(LockRow::to_json).collect());
+        print_json(locks.map(LockRow::to_json).collect())?;
+    } else {
+        let rows: Vec<Vec<String>> = locks.map(|lock| lock_table_cells(lock).to_vec()).collect();
+        print(&format_table(&LOCK_TABLE_HEADERS, &[2, 6], &rows))?;
     }
-    let rows: Vec<Vec<String>> = view.visible_locks().into_iter().map(|lock| lock_table_cells(lock).to_vec()).collect();
-    print(&format_table(&LOCK_TABLE_HEADERS, &[2, 6], &rows))
+    gaps.report()
 }
 
 fn run_live_view(

@@ -20,6 +20,7 @@ cases! {
     info_on_a_lock_of_set_nx_knows_its_owner_and_no_fence,
     all_locks_of_a_database_are_listed_and_nothing_else.alone().with_config("default_ttl = '1h'"),
     locks_are_listed_once_each.alone(),
+    locks_acquire_refuses_a_second_invocation_under_one_owner.alone(),
     a_string_without_an_expiry_is_listed_only_if_it_was_taken_or_is_awaited.alone().with_config(OWN_RULE),
     observers_follow_every_change_of_the_holder.also_on(MANAGED_SERVICES),
     an_observer_is_no_waiter_and_ends_with_its_wait,
@@ -31,6 +32,26 @@ cases! {
     a_library_lock_that_ends_without_a_release_is_listed_as_expired.except(END_OF_LIBRARY_LOCKS),
     the_release_of_a_library_is_listed_whichever_node_it_uses.except(END_OF_LIBRARY_LOCKS),
     without_memory_there_is_no_history_but_holders_are_known.with_config(SMALL_LIMITS),
+}
+
+fn locks_acquire_refuses_a_second_invocation_under_one_owner(fixture: &Fixture) {
+    let acquire = |node: usize| {
+        let mut command = Command::new(tools::binary());
+        command.args([
+            "locks",
+            "acquire",
+            "deploy",
+            "--owner",
+            "run-1",
+            "--connect",
+            &fixture.processes[node].addr().to_string(),
+        ]);
+        command.output().unwrap()
+    };
+    let [first, second] = [0, 1].map(acquire);
+    assert!(first.status.success() && first.stderr.is_empty(), "{first:?}");
+    assert!(String::from_utf8_lossy(&second.stderr).contains("already holds"), "{second:?}");
+    assert_eq!(fixture.client().run("LOCK.RELEASE deploy run-1"), Reply::Int(1));
 }
 
 fn info_is_a_flat_array_in_resp2_and_a_map_in_resp3(fixture: &Fixture) {
@@ -102,7 +123,7 @@ fn keys_of(locks: &[Reply]) -> Vec<String> {
     keys
 }
 
-/// Runs `lockgate locks`, directly on the upstream or through the second node.
+/// Runs `lockgate locks`, directly on the upstream or through the second node. A direct run fails, because it skips strings that may be locks.
 fn run_locks(fixture: &Fixture, is_direct: bool, arguments: &str) -> String {
     let mut command = Command::new(tools::binary());
     command.arg("locks").args(arguments.split(' '));
@@ -113,7 +134,7 @@ fn run_locks(fixture: &Fixture, is_direct: bool, arguments: &str) -> String {
         false => command.args(["--connect", &fixture.processes[1].addr().to_string()]),
     };
     let output = command.output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    assert_eq!(output.status.code(), Some(i32::from(is_direct)), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 

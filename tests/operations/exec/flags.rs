@@ -13,6 +13,8 @@ fn the_flags_of_flock_limit_the_wait_and_set_the_exit_status() {
         (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
     };
     assert_eq!(run(&["-n"]), (0, String::new()));
+    let said = run(&["--verbose"]).1;
+    assert!(said.contains("getting the lock took") && said.contains("executing true"), "{said}");
     fixture.client().acquires("deploy", "ann");
     assert_eq!(run(&["-n"]), (75, "lockgate: 'deploy' was not free\n".into()));
     for seconds in ["0.05", ".05", "50ms"] {
@@ -20,7 +22,18 @@ fn the_flags_of_flock_limit_the_wait_and_set_the_exit_status() {
     }
     assert_eq!(run(&["-n", "--quiet"]), (75, String::new()));
     assert_eq!(run(&["-w", "0", "-E", "0"]).0, 0);
-    for wrong in [&["-w", "soon"][..], &["-w", ""], &["-n", "-w", "1"], &["-w", "1", "--wait", "1s"]] {
+    for (options, code, within) in [
+        ("-n -w 500", 75, ""),
+        ("-w 500 -n -n", 75, ""),
+        ("-w 0.033333", 75, " within 34ms"),
+        ("-w 500 --wait 10m --timeout 5e-2", 75, " within 50ms"),
+        ("-w +.05 -s -s -x -x -o -o", 75, " within 50ms"),
+        ("--non -E 3 -E 4 -w 99999999999", 4, ""),
+    ] {
+        let said = format!("lockgate: 'deploy' was not free{within}\n");
+        assert_eq!(run(&options.split(' ').collect::<Vec<_>>()), (code, said), "{options}");
+    }
+    for wrong in [&["-w", "soon"][..], &["-w", ""], &["-w", "inf"], &["-w=-1"], &["-F"]] {
         assert_eq!(run(wrong).0, 2, "{wrong:?}");
     }
 }
@@ -43,7 +56,7 @@ fn exec_stands_in_place_of_flock() {
     ] {
         assert_eq!(run(line), (0, printed.into()), "{line}");
     }
-    for wrong in ["-n 9", "a -c", "a -c true more", "a --unknown true"] {
+    for wrong in ["-n 9", "a -c", "a -c true more", "a -c true -c true", "a --unknown true"] {
         assert_eq!(run(wrong).0, 2, "{wrong}");
     }
 }
@@ -72,4 +85,16 @@ fn meta_is_stored_with_the_lock() {
     tools::signal(child.id(), Signal::SIGTERM);
     child.wait().unwrap();
     assert_eq!(meta, Reply::bulk("build 418"));
+}
+
+#[test]
+fn a_cancelled_wait_says_so_and_is_no_busy_lock() {
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
+    ann.acquires("deploy", "ann");
+    let child = exec(&fixture, &["-E", "0", "--quiet"], &["echo", "ran"]).spawn().unwrap();
+    fixture.await_waiters("deploy", 1);
+    let owner = ann.run("LOCK.QUEUE deploy").items()[0].field("owner").text();
+    assert_eq!(ann.run(&format!("LOCK.CANCEL deploy {owner}")), Reply::Int(1));
+    assert_eq!(wait_for_exit(child), (Some(1), "lockgate: the wait for 'deploy' was cancelled\n".into()));
 }

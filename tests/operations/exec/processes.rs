@@ -10,13 +10,12 @@ use crate::exec::{JobFolder, binary, exec, state, wait_for_exit};
 use lockgate_testkit::{Fixture, Reply, eventually, tools};
 
 const NAMES: [&str; 4] = ["child", "daemon", "stubborn", "stopped"];
-/// Starts one process for each of [`NAMES`], and exits with 7 once the file `finish` exists.
+/// Starts one process for each of [`NAMES`], and goes on running.
 const PROCESS_TREE_SCRIPT: &str = "ulimit -c 0; sh work child & (setsid sh work daemon &); (setsid sh stubborn stubborn &); sh work stopped & \
-                      while [ ! -e finish ]; do sleep 0.02; done; exit 7";
+                      while :; do sleep 0.02; done";
 
 #[derive(Debug, Clone, Copy)]
 enum Ending {
-    Exit,
     ToWrapper(Signal),
     ToGroup(Signal),
     SupervisorKilled,
@@ -26,7 +25,6 @@ enum Ending {
 fn the_next_holder_is_granted_only_when_the_last_process_is_gone() {
     let fixture = Fixture::new();
     let endings = [
-        (Ending::Exit, Some(7)),
         (Ending::ToWrapper(Signal::SIGTERM), Some(143)),
         (Ending::ToWrapper(Signal::SIGHUP), Some(129)),
         (Ending::ToWrapper(Signal::SIGKILL), None),
@@ -44,7 +42,6 @@ fn the_next_holder_is_granted_only_when_the_last_process_is_gone() {
         next.send_waiting_acquire("deploy", "next");
         fixture.await_waiters("deploy", 1);
         match ending {
-            Ending::Exit => folder.touch("finish"),
             Ending::ToWrapper(signal) => tools::signal(wrapper.id(), signal),
             Ending::ToGroup(signal) => killpg(Pid::from_raw(wrapper.id().cast_signed()), signal).unwrap(),
             Ending::SupervisorKilled => tools::signal(parent(parent(pids[0])), Signal::SIGKILL),
@@ -53,6 +50,7 @@ fn the_next_holder_is_granted_only_when_the_last_process_is_gone() {
         assert_eq!(pids.map(state), [None; 4], "{ending:?}: {NAMES:?}");
         let (code, wrote) = wait_for_exit(wrapper);
         assert_eq!(code, expected, "{ending:?}: {wrote}");
+        assert!(wrote.contains("stopping") || wrote.contains("was killed"), "{ending:?}: {wrote}");
         next.releases("deploy", "next");
     }
 }
@@ -67,12 +65,12 @@ fn a_process_that_is_left_behind_can_clean_up_under_the_lock() {
     let fixture = Fixture::new();
     let folder = JobFolder::new();
     let script = "(trap 'sh work cleanup; exit' TERM; touch ready; while :; do sleep 0.02; done) & \
-                  while [ ! -e ready ]; do sleep 0.02; done";
+                  while [ ! -e ready ]; do sleep 0.02; done; kill $$";
     let wrapper = folder.spawn(exec(&fixture, &["--grace", "10m"], &["sh", "-c", script]));
     let cleanup = folder.pid("cleanup");
     assert_eq!(fixture.client().run("LOCK.ACQUIRE deploy next WAIT 300"), Reply::Nil);
     tools::signal(cleanup, Signal::SIGKILL);
-    assert_eq!(wait_for_exit(wrapper).0, Some(0));
+    assert_eq!(wait_for_exit(wrapper).0, Some(143));
     assert_eq!(fixture.holder("deploy"), None);
 }
 

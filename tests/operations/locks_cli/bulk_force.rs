@@ -138,3 +138,21 @@ fn the_condition_takes_the_owner_that_is_shown_and_refuses_data() {
         assert_eq!(wire.run(&format!("LOCK.FORCE pr:1 {options}")), Reply::Int(freed), "{options}");
     }
 }
+
+#[test]
+fn a_list_selects_the_owners_that_force_selects() {
+    let fixture = Fixture::new();
+    let mut wire = fixture.client();
+    for hold in ["a web:42:x", "b web:42:y SHARED", "b web:43:y SHARED", "c web:421:x"] {
+        wire.run(&format!("LOCK.ACQUIRE {hold} TTL 600000")).int();
+    }
+    for route in routes(&fixture) {
+        for subcommand in [&["list", "--json"][..], &["export"]] {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+            let lines = stdout_of(
+                &command.arg("locks").args(subcommand).args(&route).args(["--owner", "web:42"]).output().unwrap(),
+            );
+            assert_eq!((lines.lines().count(), lines.matches("web:42:").count()), (2, 2), "{lines}");
+        }
+    }
+}

@@ -1,13 +1,23 @@
 //! `locks acquire`, `extend` and `release`, which hold a lock between commands.
 
-use lockgate_testkit::{Fixture, Reply, tools};
-use std::process::Command;
+use lockgate_testkit::relay::{Direction, Flow, Relay};
+use lockgate_testkit::{Fixture, MultiNodeFixture, Reply, eventually, tools};
+use std::net::SocketAddr;
+use std::process::{Child, Command, Stdio};
+
+fn start(node: SocketAddr, line: &str) -> Child {
+    let mut locks = Command::new(tools::binary());
+    locks.arg("locks").args(line.split(' ')).env("LOCKGATE_CONNECT", node.to_string());
+    locks.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+fn finish(child: Child) -> (i32, String) {
+    let output = child.wait_with_output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
 
 fn run(fixture: &Fixture, line: &str) -> (i32, String) {
-    let mut locks = Command::new(tools::binary());
-    locks.arg("locks").args(line.split(' ')).env("LOCKGATE_CONNECT", fixture.lockgate.addr().to_string());
-    let output = locks.output().unwrap();
-    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    finish(start(fixture.lockgate.addr(), line))
 }
 
 #[test]
@@ -35,4 +45,100 @@ fn a_lock_is_held_from_one_command_to_the_next_and_only_its_owner_changes_it() {
     let (code, printed) = run(&fixture, "acquire capped --owner ann");
     assert!(code == 0 && printed.contains("a lease of only 1m"), "{printed}");
     assert_eq!(run(&fixture, "acquire deploy --owner=").0, 2);
+}
+
+#[test]
+fn a_second_invocation_under_one_owner_fails_and_changes_nothing() {
+    let fixture = Fixture::new();
+    for (key, mode) in [("alone", "-x"), ("beside", "-s")] {
+        assert_eq!(run(&fixture, &format!("acquire {key} --owner ann {mode}")).0, 0);
+        let (code, said) = run(&fixture, &format!("acquire {key} --owner ann {mode} --ttl 1m"));
+        assert!(code == 1 && said.contains("already holds"), "{said}");
+        assert!(fixture.client().run(&format!("LOCK.INFO {key}")).field("ttl").int() > 3_000_000);
+    }
+    let bob = start(fixture.lockgate.addr(), "acquire alone --owner bob");
+    fixture.await_waiters("alone", 1);
+    let (code, said) = run(&fixture, "acquire alone --owner bob");
+    assert!(code == 1 && said.contains("already waits"), "{said}");
+    assert_eq!(run(&fixture, "release alone --owner ann").0, 0);
+    assert_eq!(finish(bob).0, 0);
+    assert_eq!(fixture.direct_client().run("KEYS *acquiring*").items(), []);
+}
+
+#[test]
+fn one_of_the_invocations_that_start_together_on_two_nodes_gets_the_lock() {
+    let nodes = MultiNodeFixture::start(2);
+    let mut ann = nodes.client(0);
+    for is_held in [false, true] {
+        let key = format!("deploy-{is_held}");
+        if is_held {
+            ann.acquires(&key, "ann");
+        }
+        // The pause lets all of them reach the same point.
+        nodes.server.wire().run("CLIENT PAUSE 150 WRITE");
+        let line = format!("acquire {key} --owner run-1");
+        let mut jobs = [0, 1, 0, 1].map(|node| start(nodes.nodes[node].addr(), &line));
+        eventually("three have failed", || {
+            (jobs.iter_mut().filter_map(|job| job.try_wait().unwrap()).count() >= 3).then_some(())
+        });
+        ann.run(&format!("LOCK.RELEASE {key} ann"));
+        let mut outcomes = jobs.map(finish);
+        outcomes.sort();
+        assert_eq!(outcomes.each_ref().map(|(code, _)| *code), [0, 1, 1, 1], "{outcomes:?}");
+    }
+}
+
+#[test]
+fn an_invocation_whose_grant_got_lost_knows_its_own_hold() {
+    let fixture = Fixture::new();
+    let relay = Relay::start(fixture.lockgate.addr());
+    let mut ann = fixture.client();
+    ann.acquires("deploy", "ann");
+    let bob = start(relay.addr(), "acquire deploy --owner bob");
+    fixture.await_waiters("deploy", 1);
+    eventually("bob polls", || ann.run("CLIENT LIST").text().contains("cmd=lock.poll").then_some(()));
+    relay.set(Direction::FromTarget, Flow::Discard);
+    ann.releases("deploy", "ann");
+    eventually("bob has the lock", || fixture.holder("deploy").filter(|holder| holder == "bob"));
+    relay.cut();
+    relay.heal();
+    let (code, printed) = finish(bob);
+    assert_eq!((code, printed), (0, format!("{}\n", ann.run("LOCK.INFO deploy").field("fence").int())));
+}
+
+#[test]
+fn a_fence_limits_extend_and_release_and_an_empty_one_changes_nothing() {
+    let fixture = Fixture::new();
+    let fence = run(&fixture, "acquire deploy --owner ann").1;
+    for step in ["extend", "release"] {
+        for (fence, code) in [("", 1), ("7", 1), ("soon", 2), (fence.trim(), 0)] {
+            assert_eq!(fixture.holder("deploy").unwrap(), "ann");
+            assert_eq!(run(&fixture, &format!("{step} deploy --owner ann --fence={fence}")).0, code, "{step} {fence}");
+        }
+    }
+    assert_eq!(fixture.holder("deploy"), None);
+}
+
+#[test]
+fn a_cancelled_wait_ends_and_says_so() {
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
+    ann.acquires("deploy", "ann");
+    let bob = start(fixture.lockgate.addr(), "acquire deploy --owner bob");
+    fixture.await_waiters("deploy", 1);
+    assert_eq!(ann.run("LOCK.CANCEL deploy bob"), Reply::Int(1));
+    assert_eq!(finish(bob), (1, "lockgate: the wait for 'deploy' was cancelled\n".into()));
+}
+
+#[test]
+fn a_user_with_few_permissions_still_waits_and_is_warned() {
+    let fixture = Fixture::with_config("acl.users = ['user default on nopass ~deploy +@all -lock.poll']");
+    let mut ann = fixture.client();
+    ann.acquires("deploy", "ann");
+    let bob = start(fixture.lockgate.addr(), "acquire deploy --owner bob");
+    fixture.await_waiters("deploy", 1);
+    assert_eq!(run(&fixture, "acquire deploy --owner bob").0, 1);
+    ann.releases("deploy", "ann");
+    let (code, printed) = finish(bob);
+    assert!(code == 0 && printed.contains("warning: cannot rule out"), "{printed}");
 }

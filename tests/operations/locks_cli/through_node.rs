@@ -67,6 +67,7 @@ fn a_hash_lock_is_listed_but_not_exported() {
     eventually("it is listed", || stdout_of(&through(node, &["list"])).contains("cart:1").then_some(()));
     let export = through(node, &["export"]);
     assert!(export.stdout.is_empty() && text(&export.stderr).contains("'cart:1' is not a string"), "{export:?}");
+    assert_eq!(export.status.code(), Some(1));
 }
 
 #[test]

@@ -1,0 +1,182 @@
+//! `lockgate locks acquire`: waits for a lock, on any node, and leaves it held.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use redis::Value;
+
+use super::rivals::{Invocation, Rival};
+use super::steps::{lease_words, read_number, to_args, warn_of_short_lease};
+use crate::cli::args::LockRequest;
+use crate::cli::client::outage::is_timeout_or_disconnect;
+use crate::cli::client::{BlockingClient, ServerTarget, ValueExt, error_text, lossy_text, unexpected_reply};
+use crate::cli::connect::select_node;
+use crate::cli::direct::REPLY_TIMEOUT;
+use crate::cli::fields::{map_bytes, map_text, map_u64};
+use crate::cli::output::{CliResult, fail, print, report_busy_lock, report_cancelled_wait};
+use lockgate_telemetry::log::print_error;
+
+/// The longest wait of a call that blocks its connection. A node that hangs is noticed after this time.
+const BLOCKING_WAIT_MAX: Duration = Duration::from_secs(30);
+const POLL_WAIT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const TRANSIENT_ERRORS: [&str; 7] =
+    ["UNAVAILABLE", "LOADING", "BUSY ", "READONLY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN"];
+
+/// What one request has brought.
+enum Answer {
+    Granted(i64),
+    /// Has the reason if the lock is frozen.
+    Busy(Option<String>),
+    Cancelled,
+    /// Another invocation under the same owner does this with the lock.
+    Taken(&'static str),
+}
+
+struct Connection {
+    client: BlockingClient,
+    /// Only `LOCK.POLL` tells a cancelled wait from one that the node has cut short.
+    may_poll: bool,
+}
+
+struct Acquisition<'a> {
+    request: &'a LockRequest,
+    owner: &'a str,
+    ttl: Option<Duration>,
+    deadline: Instant,
+    invocation: Invocation<'a>,
+}
+
+pub(super) fn acquire(nodes: &[ServerTarget], request: &LockRequest, owner: &str, ttl: Option<Duration>) -> CliResult {
+    let deadline = Instant::now() + request.wait();
+    let key = &request.key;
+    let mut acquisition = Acquisition { request, owner, ttl, deadline, invocation: Invocation::new(key, owner) };
+    let mut server = select_node(nodes).map_err(fail)?;
+    let mut connection = Ok(acquisition.connect(&server).map_err(|error| fail(server.diagnose_error(&error)))?);
+    let fence = loop {
+        let asked_at = Instant::now();
+        let answer = connection.and_then(|mut connection| Ok((acquisition.ask(&mut connection)?, connection)));
+        let is_over = Instant::now() >= deadline;
+        connection = match answer {
+            Ok((Answer::Granted(fence), _)) => break fence,
+            Ok((Answer::Cancelled, _)) => return Err(report_cancelled_wait(request)),
+            Ok((Answer::Taken(verb), _)) => {
+                return Err(fail(format!(
+                    "another invocation already {verb} '{key}' under the owner '{owner}'; give each job its own --owner, \
+                     and renew a lease with 'locks extend'"
+                )));
+            }
+            Ok((Answer::Busy(freeze), _)) if is_over => return Err(report_busy_lock(request, freeze)),
+            Ok((Answer::Busy(_), connection)) => Ok(connection),
+            Err(error) if is_over || !may_pass(&error) => return Err(fail(server.diagnose_error(&error))),
+            Err(_) => {
+                server = select_node(nodes).unwrap_or(server);
+                acquisition.connect(&server)
+            }
+        };
+        std::thread::sleep((asked_at + RETRY_DELAY).min(deadline).saturating_duration_since(Instant::now()));
+    };
+    if let Some(refusal) = &acquisition.invocation.refusal {
+        print_error(format_args!("warning: cannot rule out another invocation under the owner '{owner}': {refusal}"));
+    }
+    print(&format!("{fence}\n"))
+}
+
+impl Acquisition<'_> {
+    fn connect(&self, server: &ServerTarget) -> io::Result<Connection> {
+        let mut client = server.connect(REPLY_TIMEOUT)?;
+        self.invocation.name_connection(&mut client)?;
+        let may_poll = !error_text(&client.call(&[b"LOCK.POLL"])?).is_some_and(|error| error.starts_with("NOPERM"));
+        Ok(Connection { client, may_poll })
+    }
+
+    fn ask(&mut self, connection: &mut Connection) -> io::Result<Answer> {
+        let turn = self.invocation.take_turn(&mut connection.client)?;
+        let answer = self.request_unless_taken(connection);
+        if !answer.as_ref().is_err_and(is_timeout_or_disconnect) {
+            self.invocation.end_turn(&mut connection.client, turn);
+        }
+        answer?.map_or_else(|| self.await_outcome(&mut connection.client), Ok)
+    }
+
+    /// Returns `None` if the request waits in the queue.
+    fn request_unless_taken(&mut self, Connection { client, may_poll }: &mut Connection) -> io::Result<Option<Answer>> {
+        let wait = match self.invocation.find_rival(client)? {
+            Rival::Holds => return Ok(Some(Answer::Taken("holds"))),
+            Rival::Waits => return Ok(Some(Answer::Taken("waits for"))),
+            // Two waiters would both be granted. A free lock has no waiter, so a single try is safe.
+            Rival::MayWait => Duration::ZERO,
+            Rival::None => self.deadline.saturating_duration_since(Instant::now()),
+        };
+        let blocking_time = if *may_poll { Duration::ZERO } else { wait.min(BLOCKING_WAIT_MAX) };
+        let mut words = self.request_words(if *may_poll { wait } else { blocking_time });
+        words.extend((*may_poll && !wait.is_zero()).then(|| "ASYNC".to_owned()));
+        self.invocation.has_asked = true;
+        match client.call_until(&to_args(&words), Instant::now() + blocking_time + REPLY_TIMEOUT)? {
+            Value::Nil => Ok(Some(Answer::Busy(None))),
+            Value::Int(0) => Ok(None),
+            reply => match read_number(&reply, &self.request.key) {
+                Some(fence) => Ok(Some(Answer::Granted(fence))),
+                None => answer_unless_error(unexpected_reply(&reply).to_string()).map(Some),
+            },
+        }
+    }
+
+    fn request_words(&self, wait: Duration) -> Vec<String> {
+        let request = self.request;
+        let mut words = ["LOCK.ACQUIRE", &request.key, self.owner, "TTL"].map(str::to_owned).to_vec();
+        words.extend(lease_words(self.ttl));
+        words.extend(request.shared.then(|| "SHARED".to_owned()));
+        let options = [
+            ("PRIORITY", request.priority.clone()),
+            ("META", request.meta.clone()),
+            ("LIMIT", request.limit.map(|limit| limit.to_string())),
+            ("PERMITS", request.permits.map(|permits| permits.to_string())),
+            ("WAIT", Some(wait.as_micros().div_ceil(1000).to_string())),
+        ];
+        words.extend(options.into_iter().filter_map(|(name, value)| Some([name.to_owned(), value?])).flatten());
+        words
+    }
+
+    fn await_outcome(&self, client: &mut BlockingClient) -> io::Result<Answer> {
+        let poll_ms = POLL_WAIT.as_millis().to_string();
+        let outcome = loop {
+            let deadline = Instant::now() + POLL_WAIT + REPLY_TIMEOUT;
+            let reply = client.call_until(&[b"LOCK.POLL", b"WAIT", poll_ms.as_bytes()], deadline)?;
+            if let Some(outcome) = reply.as_array().ok_or_else(|| unexpected_reply(&reply))?.first() {
+                break outcome.clone();
+            }
+        };
+        match (&*map_text(&outcome, "event"), outcome.get("fence").and_then(Value::as_integer)) {
+            ("granted", Some(fence)) => {
+                if let (None, Some(lease_ms)) = (self.ttl, map_u64(&outcome, "ttl")) {
+                    warn_of_short_lease(&self.request.key, Duration::from_millis(lease_ms));
+                }
+                Ok(Answer::Granted(fence))
+            }
+            ("failed", _) => answer_unless_error(lossy_text(&map_bytes(&outcome, "reason").unwrap_or_default())),
+            ("cancelled", _) if self.was_cancelled(client)? => Ok(Answer::Cancelled),
+            _ => Ok(Answer::Busy(None)),
+        }
+    }
+
+    /// A wait also ends as cancelled if a later call of its owner has taken its position, or if the node's mode has become `off`.
+    fn was_cancelled(&self, client: &mut BlockingClient) -> io::Result<bool> {
+        let position = client.call(&[b"LOCK.POSITION", self.request.key.as_bytes(), self.owner.as_bytes()])?;
+        Ok(!matches!(position, Value::Int(_)) && map_text(&client.call(&[b"LOCK.HEALTH"])?, "mode") != "off")
+    }
+}
+
+fn answer_unless_error(error: String) -> io::Result<Answer> {
+    match error.strip_prefix("FROZEN ") {
+        Some(reason) => Ok(Answer::Busy(Some(reason.to_owned()))),
+        None => Err(io::Error::other(error)),
+    }
+}
+
+/// Whether a node is stopping or starting, or its upstream is failing over.
+fn may_pass(error: &io::Error) -> bool {
+    is_timeout_or_disconnect(error)
+        || matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
+        || TRANSIENT_ERRORS.iter().any(|code| error.to_string().starts_with(code))
+}

@@ -1,0 +1,79 @@
+//! A subcommand that could see only a part of what was asked for does not exit with 0.
+
+use std::process::{Command, Output};
+
+use super::through_node::through;
+use super::{locks, stdout_of, text};
+use lockgate_testkit::{Fixture, MultiNodeFixture, Reply, ServerKind, eventually};
+
+const DETECT: &str = "lock_keys = [{ match = '*', fair = true }]";
+const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+const RELEASE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end";
+
+#[track_caller]
+fn assert_incomplete(output: &Output, reason: &str) {
+    assert!(output.status.code() == Some(1) && text(&output.stderr).contains(reason), "{output:?}");
+}
+
+#[test]
+fn a_direct_connection_finds_the_detected_locks_or_fails() {
+    let fixture = Fixture::with_config(DETECT);
+    let mut client = fixture.client();
+    client.run(&format!("SET order:1 {TOKEN} NX PX 600000"));
+    client.call(&["EVAL", RELEASE, "1", "order:1", TOKEN]);
+    eventually("the family is stored", || {
+        (fixture.direct_client().run("EXISTS lockgate:detected").int() == 1).then_some(())
+    });
+    client.run(&format!("SET order:2 {TOKEN} NX PX 600000"));
+    client.run("SET order:3 paid EX 600");
+    for subcommand in [&["list"][..], &["export"], &["force", "--match", "order:*", "--yes"]] {
+        assert_incomplete(&locks(&fixture, subcommand, b""), "give the nodes' --fair");
+        let printed = stdout_of(&locks(&fixture, &[subcommand, &["--fair", "*"]].concat(), b""));
+        assert!(printed.contains("order:2") && !printed.contains("order:3"), "{printed}");
+    }
+    assert_eq!(["order:2", "order:3"].map(|key| client.run(&format!("EXISTS {key}"))), [Reply::Int(0), Reply::Int(1)]);
+}
+
+#[test]
+fn a_direct_connection_fails_for_a_lock_in_a_hash_but_not_for_data() {
+    let fixture = Fixture::with_config(DETECT);
+    let mut client = fixture.client();
+    client.run("HSET session:1 user ann");
+    client.run("EXPIRE session:1 600");
+    stdout_of(&locks(&fixture, &["list", "--fair", "*"], b""));
+    let script = "if redis.call('exists', KEYS[1]) == 1 then return redis.call('pttl', KEYS[1]) end \
+                  redis.call('hincrby', KEYS[1], ARGV[2], 1) redis.call('pexpire', KEYS[1], ARGV[1])";
+    client.call(&["EVAL", script, "1", "cart:1", "600000", "6f1c0d6e-1111-4222-8333-94f5d0a1b2c3:1"]);
+    assert_incomplete(&locks(&fixture, &["list", "--fair", "*"], b""), "'cart:1'");
+    eventually("it is noticed without the rule", || (!locks(&fixture, &["list"], b"").status.success()).then_some(()));
+    stdout_of(&locks(&fixture, &["list", "--fair", "*", "--match", "order:*"], b""));
+}
+
+#[test]
+fn a_direct_export_or_force_fails_beside_a_setnx_lock_and_does_the_rest() {
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    client.run("SETNX lock:old ann");
+    client.acquires("lock:new", "bob");
+    for subcommand in [&["export"][..], &["force", "--match", "lock:*", "--yes"]] {
+        let output = locks(&fixture, subcommand, b"");
+        assert_incomplete(&output, "without an expiry");
+        assert!(text(&output.stdout).contains("lock:new"), "{output:?}");
+    }
+    assert_eq!(client.run("KEYS lock:*").items(), [Reply::bulk("lock:old")]);
+}
+
+#[test]
+fn an_answer_that_lacks_a_silent_node_is_a_failure() {
+    let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, "nodes.timeout = '5m'");
+    let node = nodes.nodes[0].addr();
+    nodes.suspend(1);
+    std::thread::scope(|scope| {
+        for line in ["list", "export", "force --match * --yes", "history k", "profile --json"] {
+            scope.spawn(move || assert_incomplete(&through(node, &line.split(' ').collect::<Vec<_>>()), "n1"));
+        }
+        let top = Command::new(env!("CARGO_BIN_EXE_lockgate")).args(["top", "--connect", &node.to_string()]).output();
+        assert_incomplete(&top.unwrap(), "node n1 did not answer");
+    });
+    nodes.resume(1);
+}
