@@ -23,6 +23,8 @@ export interface Listener {
 /** Replies come in order, so a command for a master that hangs delays all later ones. After this long, others use another connection. */
 export const STALL_MS = 300;
 const POLL_WAIT_MS = 1000;
+/** Each command ends the poll. While no call waits for an outcome, the next poll follows this much later, so that a short hold costs none. */
+const POLL_PAUSE_MS = 20;
 /** A poll is always under way, so a node that is silent for this long is frozen or cut off. */
 export const SILENCE_LIMIT_S = 4;
 const IDLE_LIMIT_S = 10;
@@ -53,6 +55,8 @@ export class Connection {
   readonly #onClose: () => void;
   readonly #rejecters = new Set<(error: LockError) => void>();
   readonly #ticker = setInterval(() => this.#onTick(), 1000).unref();
+  readonly #waiters = new Set<Listener>();
+  #endPollPause: (() => void) | undefined;
   #transport: Transport | undefined;
   /** The calls without a reply, except for the poll. */
   #callCount = 0;
@@ -78,10 +82,17 @@ export class Connection {
 
   detach(listener: Listener): void {
     this.listeners.delete(listener.name);
+    this.#waiters.delete(listener);
     this.#isClaimed = false;
     if (this.listeners.size > 0 || this.failure) return;
     const [oldest] = idleConnections.add(this);
     if (idleConnections.size > IDLE_CONNECTIONS_MAX) oldest?.close();
+  }
+
+  /** Polls without pauses for as long as `listener` is attached. */
+  expectOutcome(listener: Listener): void {
+    this.#waiters.add(listener);
+    this.#endPollPause?.();
   }
 
   /** Rejects with a `LockError`. */
@@ -171,6 +182,16 @@ export class Connection {
         const outcome = { ...toMap(entry), polledAt } as Outcome;
         this.listeners.get(`${outcome.owner} ${outcome.key}`)?.onOutcome(outcome);
       }
+      if (this.#waiters.size === 0) await this.#pausePolls();
     }
+  }
+
+  async #pausePolls(): Promise<void> {
+    let timer: NodeJS.Timeout | undefined;
+    await new Promise<void>((resolve) => {
+      this.#endPollPause = resolve;
+      timer = setTimeout(resolve, POLL_PAUSE_MS).unref();
+    });
+    clearTimeout(timer);
   }
 }

@@ -199,7 +199,8 @@ export class Hold implements Listener {
     if (!isPassedOn && (this.fence !== 0 || this.#isFenceInDoubt())) await this.#release();
     if (this.#hasUnansweredRequest) this.owner.retire(this.key.stored);
     this.owner.remove(this.key.stored);
-    for (const link of new Set([this.#home, this.#regular])) link.close();
+    this.#home.close();
+    if (this.#regular !== this.#home) this.#regular.close();
   }
 
   /** Returns false after a cancellation. Asking again is safe, and keeps the position in the queue. */
@@ -284,6 +285,7 @@ export class Hold implements Listener {
   }
 
   async #awaitOutcome(connection: Connection): Promise<Outcome> {
+    connection.expectOutcome(this);
     let isCancelSent = false;
     while (!this.#outcome) {
       if (connection.failure) throw new UnavailableError(connection.failure.message);

@@ -55,7 +55,7 @@ export class Link {
   /** Sends `LOCK.ACQUIRE` or `LOCK.EXTEND`, and learns the lease in the same round trip, because the server may have capped it. */
   async callForLease(name: string, options: string[], mayAbandon: boolean): Promise<LeaseReply> {
     const reply = await this.#send([name, this.#key, this.#owner, ...options, "WITHTTL"], mayAbandon);
-    const [number, leaseMs = 0] = [reply].flat() as [number | null, number?];
+    const [number, leaseMs = 0] = (Array.isArray(reply) ? reply : [reply]) as [number | null, number?];
     return { number, leaseMs };
   }
 

@@ -57,7 +57,7 @@ export class Request {
   readonly options: string[];
 
   constructor(prefix: string, keys: Keys, options: LockOptions) {
-    const [first, ...others] = [keys].flat().map((given) => toLockKey(prefix, given));
+    const [first, ...others] = (Array.isArray(keys) ? (keys as string[]) : [keys as string]).map((given) => toLockKey(prefix, given));
     if (!first) throw new TypeError("a lock needs at least one key");
     if (typeof options !== "object") throw new TypeError("the options of a lock are an object, such as { ttl: 5000 }");
     const { wait = DEFAULT_WAIT_MS, ttl = DEFAULT_TTL_MS, maxHold = Infinity, priority, shared, limit, permits, meta } = options;
@@ -65,7 +65,7 @@ export class Request {
     if (!Number.isFinite(ttl) || ttl <= 0) throw new RangeError("ttl must be a positive number of milliseconds");
     if (typeof maxHold !== "number" || !(maxHold > 0)) throw new RangeError("maxHold must be a positive number of milliseconds");
     this.maxHoldMs = maxHold;
-    this.mode = JSON.stringify([Boolean(shared), limit, permits ?? 1]);
+    this.mode = `${String(Boolean(shared))} ${String(limit)} ${String(permits ?? 1)}`;
     this.keys = [first, ...others];
     this.signal = options.signal;
     this.isEphemeral = Boolean(options.ephemeral);
@@ -73,9 +73,10 @@ export class Request {
     this.ttlMs = Math.ceil(ttl);
     this.isExclusive = !shared && limit === undefined;
     this.priority = priority;
-    const values = { PRIORITY: priority, LIMIT: limit, PERMITS: permits, META: meta };
-    this.options = Object.entries(values).flatMap(([name, value]) => (value === undefined ? [] : [name, String(value)]));
-    if (shared) this.options.push("SHARED");
+    this.options = shared ? ["SHARED"] : [];
+    for (const [name, value] of [["PRIORITY", priority], ["LIMIT", limit], ["PERMITS", permits], ["META", meta]] as const) {
+      if (value !== undefined) this.options.push(name, String(value));
+    }
   }
 
   static forCampaign(prefix: string, key: string, value: string, options: LeadOptions): Request {
@@ -114,7 +115,8 @@ export class Request {
   }
 
   /** Each key once, in the order of its bytes, as in the Python package. */
-  sortedKeys(): LockKey[] {
+  sortedKeys(): readonly LockKey[] {
+    if (this.keys.length === 1) return this.keys;
     const distinct = [...new Map(this.keys.map((key) => [key.stored, key])).values()];
     return distinct.sort((one, other) => Buffer.compare(Buffer.from(one.stored), Buffer.from(other.stored)));
   }

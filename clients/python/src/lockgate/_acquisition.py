@@ -52,7 +52,7 @@ class Acquisition:
         self.handle = weakref.ref(handle)
         self._orphan_grace_s = orphan_grace_s
         self._orphan_ends_at = math.inf
-        self._keys = sorted({key.stored: key for key in request.keys}.values(), key=lambda key: key.stored)
+        self._keys = request.sorted_keys
         self._outer: Hold | None = None
         # The owner of the lock through which the call was made.
         self._given_owner: Owner | None = None

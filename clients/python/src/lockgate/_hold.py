@@ -184,9 +184,10 @@ class Hold:
         if self._watch:
             self._watch.close()
         # A transfer must not arrive after the release.
-        while not all(hold.is_finished for hold in self._predecessors):
+        while self._predecessors and not all(hold.is_finished for hold in self._predecessors):
             yield math.inf
-        if (self.fence or self._is_fence_in_doubt()) and not (yield from self._pass_on()):
+        is_passed_on = self._has_missed_turn and (yield from self._pass_on())
+        if not is_passed_on and (self.fence or self._is_fence_in_doubt()):
             yield from self._release()
         if self._has_unanswered_request:
             self.owner.retired_keys.add(self.key.stored)
@@ -379,7 +380,7 @@ class Hold:
     def _pass_on(self) -> Steps[bool]:
         """Gives a grant that came too late to a later call, if the lock is overloaded. Returns whether that has ended the hold."""
         # An heir passes nothing on, or the lock might never return to the queue.
-        if not self._has_missed_turn or not self.fence or self._has_unanswered_request or self._predecessors:
+        if not self.fence or self._has_unanswered_request or self._predecessors:
             return False
         heir = self._local_queues.choose_heir(self.key.stored, self, self._now())
         if not heir:

@@ -5,6 +5,7 @@ import contextlib
 import functools
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -81,6 +82,7 @@ class LoopDriver(Driver):
         super().__init__()
         self.loop = loop
         self.tasks: set[asyncio.Task[None]] = set()
+        self._posted: deque[Callback] = deque()
 
     @classmethod
     def find(cls) -> LoopDriver:
@@ -92,7 +94,17 @@ class LoopDriver(Driver):
 
     def post(self, callback: Callback) -> None:
         if not self.is_inherited and not self.loop.is_closed():
-            (self.loop.call_soon if find_running_loop() is self.loop else self.loop.call_soon_threadsafe)(callback)
+            self._posted.append(callback)
+            (self.loop.call_soon if find_running_loop() is self.loop else self.loop.call_soon_threadsafe)(self._run_posted)
+
+    def run_in_order(self, callback: Callback) -> None:
+        """Saves a task of this loop the turn of the loop that `post` takes. No other callback of the driver runs while a task does."""
+        self._run_posted()
+        callback()
+
+    def _run_posted(self) -> None:
+        while self._posted:
+            self._posted.popleft()()
 
     def call_at(self, time_s: float, callback: Callback) -> asyncio.TimerHandle:
         return self.loop.call_later(time_s - time.monotonic(), callback)
@@ -110,15 +122,15 @@ class LoopDriver(Driver):
 
 
 async def run(driver: Driver, operation: Callable[[Callback], object], timeout_s: float | None = None) -> None:
-    """Posts `operation` to a driver of any kind, and waits until it has called its argument."""
+    """Runs `operation` on a driver of any kind, and waits until it has called its argument."""
     loop = asyncio.get_running_loop()
     is_done = loop.create_future()
-    on_done: Callback = functools.partial(_resolve, is_done)
-    if not (isinstance(driver, LoopDriver) and driver.loop is loop):
-        on_done = functools.partial(_resolve_from_other_thread, is_done)
-    driver.post(functools.partial(operation, on_done))
     if driver.is_inherited:
         return
+    if isinstance(driver, LoopDriver) and driver.loop is loop:
+        driver.run_in_order(functools.partial(operation, functools.partial(_resolve, is_done)))
+    else:
+        driver.post(functools.partial(operation, functools.partial(_resolve_from_other_thread, is_done)))
     timer = None if timeout_s is None else loop.call_later(timeout_s, _resolve, is_done)
     try:
         await is_done

@@ -56,6 +56,8 @@ class Request:
         self.keys = [LockKey(to_stored(key), key) for key in given]
         if not self.keys:
             raise ValueError("a lock needs at least one key")
+        # Each key once.
+        self.sorted_keys = self.keys if len(self.keys) == 1 else sorted({key.stored: key for key in self.keys}.values())
         self.wait_s = options.get("wait", _DEFAULT_WAIT_S)
         self.ttl_s = options.get("ttl", _DEFAULT_TTL_S)
         if not isinstance(self.wait_s, (int, float)) or not self.wait_s >= 0:

@@ -131,4 +131,5 @@ class Sessions(NamedTuple):
 
     @classmethod
     def find(cls, driver: Driver, client: Any, is_ephemeral: bool) -> Sessions:
-        return cls(Session.find(driver, client, is_ephemeral), Session.find(driver, client, is_ephemeral=False))
+        regular = Session.find(driver, client, is_ephemeral=False)
+        return cls(Session.find(driver, client, is_ephemeral) if is_ephemeral else regular, regular)
