@@ -21,6 +21,8 @@ type acquisition struct {
 	cancel context.CancelCauseFunc
 	// The holds of the locks that the call goes through. Only these can be entered again.
 	enclosing []*hold
+	// Its owner is used for one exclusive lock and nothing else, so its grant and that of a like call are interchangeable.
+	isStandalone bool
 	// Fixed once start has returned.
 	holds []*hold
 
@@ -40,6 +42,7 @@ func newAcquisition(ctx context.Context, l *Locks, parent *acquisition, r *reque
 	a.ctx, a.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
 	if parent == nil {
 		a.owner = newOwner(l.name)
+		a.isStandalone = len(r.keys) == 1 && r.mode.isExclusive() && !r.isLeadership
 	} else {
 		a.owner, a.enclosing = parent.owner, parent.listHeld()
 	}
@@ -90,7 +93,7 @@ func (a *acquisition) take(ctx context.Context, key string, deadline time.Time) 
 	}
 	h := newHold(a, key, holdName{a.locks.prefix + key, own.ownerName()})
 	a.holds = append(a.holds, h)
-	a.locks.startTask(ctx, h, own, deadline)
+	a.locks.startTask(ctx, h, own, deadline, a.isStandalone)
 	return a.awaitOutcome(ctx, h)
 }
 
@@ -123,9 +126,20 @@ func (a *acquisition) awaitTurn(ctx context.Context, key string, deadline time.T
 }
 
 func (a *acquisition) awaitOutcome(ctx context.Context, h *hold) *Error {
+	var bequests <-chan bequest
+	if a.isStandalone && !isClosed(h.settled) {
+		var leave func()
+		bequests, leave = a.locks.queues.join(a, h)
+		defer leave()
+	}
 	select {
 	case <-h.settled:
 		return h.refusal
+	case inherited := <-bequests:
+		h.leave(a)
+		a.owner, a.holds = inherited.owner, []*hold{inherited.hold}
+		<-inherited.hold.settled
+		return nil
 	case <-ctx.Done():
 	case <-a.locks.closed:
 	}

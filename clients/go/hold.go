@@ -12,10 +12,11 @@ const maxHoldReason = "it has reached its maximum hold time"
 // hold is the state of one key's lock that its callers see. A holdTask does its I/O.
 type hold struct {
 	// The key as the call has named it.
-	key     string
-	name    holdName
-	request *request
-	logger  *slog.Logger
+	key       string
+	name      holdName
+	request   *request
+	logger    *slog.Logger
+	createdAt time.Time
 	// Closed when the lock is granted or refused. refusal and fence are then fixed.
 	settled chan struct{}
 	refusal *Error
@@ -46,7 +47,7 @@ func newHold(user *acquisition, key string, name holdName) *hold {
 	return &hold{
 		key: key, name: name, request: user.request, logger: user.locks.logger, users: []*acquisition{user},
 		settled: make(chan struct{}), ended: make(chan struct{}), finished: make(chan struct{}),
-		outage: errUnanswered,
+		createdAt: time.Now(), outage: errUnanswered,
 	}
 }
 

@@ -26,6 +26,8 @@ type holdTask struct {
 	deadline time.Time
 	// Called last. Its argument says whether the owner's name can be used for the key again.
 	onFinish func(isNameReusable bool)
+	// Returns the hold that gets a grant after a wait. It is nil if that can only be the task's own.
+	chooseHold func() *hold
 
 	// The connection for which the node keeps the wait, or renews a bound lock.
 	home link
@@ -51,6 +53,9 @@ type holdTask struct {
 func (t *holdTask) run() {
 	err := t.acquire()
 	if err == nil {
+		if t.chooseHold != nil && !t.hasUnansweredRequest && t.lease.left(time.Now()) > t.lease.length/4*3 {
+			t.hold = t.chooseHold()
+		}
 		t.hold.grant(t.fence, t.lease)
 		sleep(t.timeUntilWatch(), t.hold.ended)
 		t.keep()

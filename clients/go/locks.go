@@ -10,6 +10,7 @@ package lockgate
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"maps"
 	"slices"
@@ -35,6 +36,7 @@ type Locks struct {
 	tracer   Tracer
 	closed   chan struct{}
 	sessions sessions
+	queues   localQueues
 	// Set at the first grant.
 	clientCheck atomic.Pointer[clientCheck]
 
@@ -51,6 +53,7 @@ func New(client redis.UniversalClient, options ...LocksOption) *Locks {
 	l := &Locks{
 		client: client, logger: noLogger, closed: make(chan struct{}),
 		held: map[*acquisition]struct{}{}, holds: map[*hold]struct{}{},
+		queues: localQueues{byKey: map[string]*localQueue{}},
 	}
 	for _, option := range options {
 		option(l)
@@ -177,19 +180,45 @@ func (l *Locks) forget(a *acquisition) {
 }
 
 // startTask has the hold granted or refused, and gives up its turn at its end.
-func (l *Locks) startTask(ctx context.Context, h *hold, own *turn, deadline time.Time) {
+func (l *Locks) startTask(ctx context.Context, h *hold, own *turn, deadline time.Time, isStandalone bool) {
 	if err := l.addHold(h); err != nil {
 		h.refuse(err)
 		own.leave(true)
 		close(h.finished)
 		return
 	}
-	task := &holdTask{hold: h, sessions: l.sessions, deadline: deadline, onFinish: func(isNameReusable bool) {
+	task := &holdTask{hold: h, sessions: l.sessions, deadline: deadline}
+	task.onFinish = func(isNameReusable bool) {
 		own.leave(isNameReusable)
-		l.removeHold(h)
-		close(h.finished)
-	}}
+		l.removeHold(task.hold)
+		close(task.hold.finished)
+	}
+	if isStandalone {
+		task.chooseHold = func() *hold { return l.passOnIfLate(ctx, h, own.owner) }
+	}
 	task.start(ctx, l.closed)
+}
+
+// passOnIfLate returns the hold that gets the grant for h: that of an heir if the call has given up, and else h itself.
+func (l *Locks) passOnIfLate(ctx context.Context, h *hold, owner *owner) *hold {
+	if ctx.Err() == nil {
+		return h
+	}
+	inherited := l.queues.passOn(h, owner, time.Now())
+	if inherited == nil {
+		return h
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	delete(l.holds, h)
+	l.holds[inherited] = struct{}{}
+	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		h.refuse(errNotFree)
+	} else {
+		h.refuse(fromContext(ctx))
+	}
+	close(h.finished)
+	return inherited
 }
 
 func (l *Locks) addHold(h *hold) *Error {

@@ -84,6 +84,12 @@ func (r *request) longestHold() time.Duration {
 	return min(r.maxHold, unlimited-r.holdMargin()) + r.holdMargin()
 }
 
+// hasOptionsOf reports whether both requests ask for the same kind of lock.
+func (r *request) hasOptionsOf(other *request) bool {
+	return r.ttl == other.ttl && r.maxHold == other.maxHold && r.priority == other.priority && r.mode == other.mode &&
+		r.meta == other.meta && r.isEphemeral == other.isEphemeral && r.isLeadership == other.isLeadership
+}
+
 // sortedKeys returns each key once, in the order of its bytes, as in the other packages.
 func (r *request) sortedKeys() []string {
 	keys := slices.Clone(r.keys)

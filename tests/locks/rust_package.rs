@@ -5,8 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lockgate_client::{Error, ErrorKind, Lock, Locks, unique_owner};
-use lockgate_testkit::{Fixture, Reply, eventually};
+use lockgate_testkit::relay::Relay;
+use lockgate_testkit::{Fixture, Reply, TIMEOUT, eventually};
 use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Instrument, info_span};
@@ -27,7 +30,7 @@ fn one_thread_runtime() -> Runtime {
 /// Ends when `key` has a waiter, and runs the caller's tasks meanwhile.
 async fn queued(fixture: &Fixture, key: &str) {
     while fixture.client().run(&format!("LOCK.INFO {key}")).field("waiters") != Reply::Int(1) {
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        sleep(Duration::from_millis(10)).await;
     }
 }
 
@@ -125,7 +128,7 @@ async fn a_cancelled_wait_ends_also_for_a_user_who_may_not_poll() {
     // Such a user waits in slices, and a cancellation at the very end of one looks like its timeout.
     while !wait.is_finished() {
         operator.run("LOCK.CANCEL job ann");
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(wait.await.unwrap().unwrap_err().kind(), ErrorKind::Cancelled);
 }
@@ -208,4 +211,44 @@ async fn the_wait_and_the_hold_are_spans_below_the_callers() {
         assert_eq!(recorder.take()[1..], [format!("request lock.hold job {fence} {loss}")]);
     };
     request.instrument(info_span!("request")).await;
+}
+
+#[tokio::test]
+async fn a_grant_that_comes_too_late_serves_a_later_call_under_overload() {
+    const PATIENCE: Duration = Duration::from_millis(500);
+    const TASKS: u32 = 50;
+    let fixture = Fixture::new();
+    let relay = Relay::start(fixture.lockgate.addr());
+    // A call thus learns of its grant only after it has given up.
+    relay.delay_replies(PATIENCE / TASKS * 2);
+    let locks = Locks::new(&redis::Client::open(relay.url()).unwrap());
+    let overloaded_at = Instant::now() + PATIENCE * 2;
+    let (sender, mut turns) = tokio::sync::mpsc::unbounded_channel();
+    let last_fence = Arc::new(tokio::sync::Mutex::new(0));
+    let mut tasks = JoinSet::new();
+    for number in 0..TASKS {
+        let (locks, sender, last_fence) = (locks.clone(), sender.clone(), last_fence.clone());
+        tasks.spawn(async move {
+            sleep(PATIENCE / TASKS * number).await;
+            while !sender.is_closed() {
+                let Ok(lock) = timeout(PATIENCE, locks.acquire("job").ttl(LONG)).await else { continue };
+                let lock = lock.unwrap();
+                let mut last_fence = last_fence.try_lock().expect("no other call works");
+                assert!(std::mem::replace(&mut *last_fence, lock.fence()) < lock.fence());
+                sleep(PATIENCE / 10).await;
+                drop(last_fence);
+                if Instant::now() > overloaded_at && lock.waited() < PATIENCE * 2 / 3 {
+                    let _ = sender.send(());
+                }
+                lock.release().await.unwrap();
+            }
+        });
+    }
+    for _ in 0..5 {
+        timeout(TIMEOUT * 3, turns.recv()).await.expect("a call overtakes those that are about to give up");
+    }
+    drop(turns);
+    tasks.join_all().await;
+    // A grant that no call has taken would keep the lock for its lease.
+    locks.acquire("job").await.unwrap().release().await.unwrap();
 }

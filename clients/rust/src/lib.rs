@@ -21,6 +21,7 @@ mod error;
 mod hold;
 mod holders;
 mod link;
+mod local_queue;
 mod lock;
 mod locks;
 mod nodes;

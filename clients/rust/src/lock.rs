@@ -147,7 +147,8 @@ impl Acquire {
 
     /// The entry of `first_key` comes first.
     async fn take_all(&self, first_key: &str) -> Result<Vec<Entry>, Error> {
-        let options = Arc::new(self.options.clone());
+        let is_standalone = self.keys.len() == 1 && self.lineage.is_empty() && self.options.owner.is_none();
+        let options = Arc::new(Options { is_standalone, ..self.options.clone() });
         options.validate()?;
         let parent = self.lineage.first().map_or(&[][..], Vec::as_slice);
         find_loss(parent)?;
@@ -185,8 +186,7 @@ impl Acquire {
             self.scope.await_releases(key).await;
         }
         let turn = self.take_turn(key, owner.clone(), deadline).await?;
-        let entry = self.scope.start_hold(key, turn, options, deadline);
-        entry.hold.settled().await.map(|()| entry)
+        self.scope.start_hold(key, turn, options, deadline).settle().await
     }
 
     /// Waits for the other calls through the same lock that want `key`. A new owner would hide real deadlocks, and cause false ones.

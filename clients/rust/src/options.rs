@@ -51,7 +51,7 @@ impl Mode {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Options {
     pub wait: Duration,
     pub ttl: Duration,
@@ -66,6 +66,8 @@ pub(crate) struct Options {
     pub is_ephemeral: bool,
     /// The wait is a candidate's, and the lock lasts only for as long as this process renews it.
     pub is_leadership: bool,
+    /// The call has one key, and an owner that nothing else uses.
+    pub is_standalone: bool,
 }
 
 impl Default for Options {
@@ -83,6 +85,7 @@ impl Default for Options {
             owner: None,
             is_ephemeral: false,
             is_leadership: false,
+            is_standalone: false,
         }
     }
 }
@@ -92,6 +95,12 @@ impl Options {
     /// moved to another, so a leadership is bound only if it is to end with its connection anyway.
     pub fn is_bound(&self) -> bool {
         self.is_ephemeral || !self.is_leadership
+    }
+
+    /// Whether a grant for these options, with its owner, can serve a call with `other` instead.
+    pub fn can_serve(&self, other: &Options) -> bool {
+        let is_alike = *self == Options { wait: self.wait, ..other.clone() };
+        is_alike && self.is_standalone && self.mode.is_exclusive() && !self.is_leadership
     }
 
     /// The time from the start of a lease to its renewal. A leader's leaves room for a pause of a third of the lease, and to reconnect.

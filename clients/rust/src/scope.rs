@@ -13,6 +13,7 @@ use crate::error::{Error, Loss};
 use crate::hold::entry::Entry;
 use crate::hold::state::Hold;
 use crate::link::{Link, NODE_PATIENCE};
+use crate::local_queue::{self, LocalQueue};
 use crate::options::Options;
 use crate::owner::{Owner, Turn, unique_owner};
 use crate::session::Session;
@@ -26,7 +27,7 @@ pub(crate) struct Scope {
     name: String,
     prefix: String,
     /// The holds whose tasks run, by their stored keys.
-    holds: Mutex<HashMap<String, Vec<Weak<Hold>>>>,
+    holds: Mutex<HashMap<String, LocalQueue>>,
     is_closed: watch::Sender<bool>,
 }
 
@@ -60,8 +61,9 @@ impl Scope {
         let entry = Entry::first(Hold::new(key, self.stored_key(key), owner, options.clone(), self.session.clone()));
         let scope = self.clone();
         let hold = entry.hold.clone();
-        self.holds.lock().entry(hold.stored_key.clone()).or_default().push(Arc::downgrade(&hold));
-        let task = crate::hold::run(hold.clone(), turn, deadline);
+        self.holds.lock().entry(hold.stored_key.clone()).or_default().holds.push(Arc::downgrade(&hold));
+        let heirs = self.clone();
+        let task = crate::hold::run(hold.clone(), turn, deadline, move |hold| heirs.pass_on(hold));
         let forget = OnDrop(move || scope.forget(&hold));
         tokio::spawn(async move {
             task.await;
@@ -72,7 +74,7 @@ impl Scope {
 
     /// Waits for the releases of `key` that dropped locks have begun, which a single try would otherwise take for a holder.
     pub async fn await_releases(&self, key: &str) {
-        let holds = self.holds.lock().get(&self.stored_key(key)).cloned().unwrap_or_default();
+        let holds = self.holds.lock().get(&self.stored_key(key)).map(|queue| queue.holds.clone()).unwrap_or_default();
         await_ends(holds.iter().filter_map(Weak::upgrade).filter(|hold| !hold.has_users()).collect()).await;
     }
 
@@ -91,7 +93,7 @@ impl Scope {
 
     pub async fn close(&self) {
         self.is_closed.send_replace(true);
-        let holds: Vec<Weak<Hold>> = self.holds.lock().values().flatten().cloned().collect();
+        let holds: Vec<Weak<Hold>> = self.holds.lock().values().flat_map(|queue| queue.holds.clone()).collect();
         let is_held = |hold: &Arc<Hold>| hold.has_users() && hold.granted().is_some();
         let (held, ending): (Vec<_>, Vec<_>) = holds.iter().filter_map(Weak::upgrade).partition(is_held);
         held.iter().for_each(|hold| hold.lose(Loss::Closed));
@@ -110,11 +112,16 @@ impl Scope {
         if *self.is_closed.borrow() { Err(Error::closed()) } else { result }
     }
 
+    fn pass_on(&self, hold: &Arc<Hold>) {
+        let heirs = self.holds.lock().get_mut(&hold.stored_key).map(|queue| queue.record_miss(Instant::now()));
+        local_queue::pass_on(hold, &heirs.unwrap_or_default());
+    }
+
     fn forget(&self, hold: &Arc<Hold>) {
         let mut holds = self.holds.lock();
         if let Some(of_key) = holds.get_mut(&hold.stored_key) {
-            of_key.retain(|other| other.as_ptr() != Arc::as_ptr(hold));
-            if of_key.is_empty() {
+            of_key.holds.retain(|other| other.as_ptr() != Arc::as_ptr(hold));
+            if of_key.holds.is_empty() {
                 holds.remove(&hold.stored_key);
             }
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::state::Hold;
 use super::sweeper;
+use crate::error::Error;
 
 /// One user's share in a hold. The lock is given up when the last one leaves or is dropped.
 pub(crate) struct Entry {
@@ -22,9 +23,20 @@ impl Entry {
         hold.add_user().then(|| Entry { hold: hold.clone(), has_left: false })
     }
 
+    /// Waits for the grant, which can be that of another call.
+    pub async fn settle(self) -> Result<Entry, Error> {
+        self.hold.settled().await?;
+        Ok(self.take_inheritance().unwrap_or(self))
+    }
+
+    fn take_inheritance(&self) -> Option<Entry> {
+        self.hold.take_inheritance().map(|hold| Entry { hold, has_left: false })
+    }
+
     pub fn leave(&mut self) {
         if !std::mem::replace(&mut self.has_left, true) {
             self.hold.remove_user();
+            drop(self.take_inheritance());
         }
     }
 }

@@ -18,8 +18,8 @@ use crate::link::Link;
 use crate::owner::Turn;
 use crate::sync::OnDrop;
 
-/// Takes the lock by `deadline`, keeps it while it has users, and releases it.
-pub(crate) async fn run(hold: Arc<Hold>, turn: Turn, deadline: Option<Instant>) {
+/// Takes the lock by `deadline`, keeps it while it has users, and releases it. `pass_on` can find a user for a grant that comes too late.
+pub(crate) async fn run(hold: Arc<Hold>, turn: Turn, deadline: Option<Instant>, pass_on: impl FnOnce(&Arc<Hold>)) {
     let _stop = OnDrop(|| {
         if hold.end().is_none() && hold.has_users() {
             hold.refuse(Error::new(ErrorKind::Cancelled, "the runtime has shut down"));
@@ -34,6 +34,9 @@ pub(crate) async fn run(hold: Arc<Hold>, turn: Turn, deadline: Option<Instant>) 
     match result {
         Ok(lease) => {
             hold.grant(fence.unwrap_or_default(), lease);
+            if !hold.has_users() && !is_in_doubt && Instant::now() < lease.time_at(0.25) {
+                pass_on(&hold);
+            }
             keep::keep(&hold, &mut link).await;
         }
         Err(error) => hold.refuse(error.with_key(&hold.key)),

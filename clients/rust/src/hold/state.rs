@@ -52,10 +52,12 @@ pub(crate) struct Grant {
 
 #[derive(Default)]
 struct State {
-    /// More than one if the lock was entered again. It never rises from 0.
+    /// More than one if the lock was entered again. It rises from 0 only when the grant goes to an heir.
     user_count: usize,
     grant: Option<Grant>,
     refusal: Option<Error>,
+    /// The hold of a call that has given up, which the user of this one takes instead. It counts that user.
+    inheritance: Option<Arc<Hold>>,
     loss: Option<Loss>,
     /// Why a node has refused to renew the present lease.
     renewal_refusal: Option<Error>,
@@ -86,6 +88,7 @@ pub(crate) struct Hold {
     pub owner: Arc<Owner>,
     pub options: Arc<Options>,
     pub session: Arc<Session>,
+    pub created_at: Instant,
     /// The runtime of the hold's task.
     pub runtime: Handle,
     /// Has the lease renewed before its time, to find out whether the lock is still held.
@@ -98,7 +101,17 @@ impl Hold {
     pub fn new(key: &str, stored_key: String, owner: Arc<Owner>, options: Arc<Options>, session: Arc<Session>) -> Self {
         let state = watch::Sender::new(State { user_count: 1, ..State::default() });
         let runtime = Handle::current();
-        Hold { key: key.to_owned(), stored_key, owner, options, session, runtime, suspicion: Notify::new(), state }
+        Hold {
+            key: key.to_owned(),
+            stored_key,
+            owner,
+            options,
+            session,
+            created_at: Instant::now(),
+            runtime,
+            suspicion: Notify::new(),
+            state,
+        }
     }
 
     /// Adds a user, unless the lock has been given up.
@@ -134,7 +147,34 @@ impl Hold {
     }
 
     pub async fn settled(&self) -> Result<(), Error> {
-        self.wait_for(|state| state.grant.map(|_| Ok(())).or_else(|| state.refusal.clone().map(Err))).await
+        let is_served = |state: &State| state.grant.is_some() || state.inheritance.is_some();
+        self.wait_for(|state| if is_served(state) { Some(Ok(())) } else { state.refusal.clone().map(Err) }).await
+    }
+
+    /// Gives this hold, whose user has left before the grant, to the user of `heir`. Returns false if that one no longer waits.
+    pub fn bequeath(self: &Arc<Self>, heir: &Hold) -> bool {
+        heir.state.send_if_modified(|waiter| {
+            let is_waiting = waiter.user_count > 0 && waiter.grant.is_none() && waiter.refusal.is_none();
+            let is_taken = is_waiting
+                && waiter.inheritance.is_none()
+                && self.state.send_if_modified(|state| {
+                    state.user_count += usize::from(!state.is_swept);
+                    !state.is_swept
+                });
+            if is_taken {
+                waiter.inheritance = Some(self.clone());
+            }
+            is_taken
+        })
+    }
+
+    pub fn take_inheritance(&self) -> Option<Arc<Hold>> {
+        let mut inheritance = None;
+        self.state.send_if_modified(|state| {
+            inheritance = state.inheritance.take();
+            false
+        });
+        inheritance
     }
 
     pub fn granted(&self) -> Option<Grant> {
@@ -231,8 +271,12 @@ impl Hold {
         state.expires_at.filter(|at| state.loss.is_none() && *at > Instant::now())
     }
 
-    pub fn mark_swept(&self) {
-        self.state.send_modify(|state| state.is_swept = true);
+    /// Returns false if the hold has got an heir meanwhile.
+    pub fn mark_swept(&self) -> bool {
+        self.state.send_if_modified(|state| {
+            state.is_swept = state.user_count == 0;
+            state.is_swept
+        })
     }
 
     pub fn is_swept(&self) -> bool {

@@ -65,7 +65,7 @@ async fn follow(hold: Weak<Hold>) {
         let mut pause = PATIENCE;
         while timeout(pause, &mut probe).await.is_err() {
             let _turn = SWEEPS.acquire().await;
-            let Some(sweep) = unreleased().map(|hold| Sweep::prepare(&hold)) else { return };
+            let Some(sweep) = unreleased().and_then(|hold| Sweep::prepare(&hold)) else { return };
             pause = match sweep.run().await {
                 Ok(()) => Duration::MAX,
                 Err(error) if error.is_transient() => RETRY_PAUSE,
@@ -89,17 +89,16 @@ struct Sweep {
 }
 
 impl Sweep {
-    fn prepare(hold: &Hold) -> Self {
+    fn prepare(hold: &Hold) -> Option<Self> {
         // The task may end before these commands arrive, and they must not reach the owner's next call.
         hold.owner.retire(&hold.stored_key);
-        hold.mark_swept();
         let fence = hold.granted().map(|grant| ("FENCE", grant.fence));
-        Sweep {
+        hold.mark_swept().then(|| Sweep {
             key: hold.key.clone(),
             session: hold.session.clone(),
             cancel: fence.is_none().then(|| hold.command("LOCK.CANCEL")),
             release: hold.command("LOCK.RELEASE").arg(fence).take(),
-        }
+        })
     }
 
     async fn run(&self) -> Result<(), Error> {
