@@ -9,7 +9,15 @@ import sys
 import time
 from pathlib import Path
 
-from packages import git_urls, go_dialer, outages, production, programs, recovery, settings
+from packages import (
+    git_urls,
+    go_dialer,
+    outages,
+    production,
+    programs,
+    recovery,
+    settings,
+)
 from packages.behaviour import Behaviour
 from packages.driver import PYTHON_LIBRARIES, Driver
 from packages.election import PROGRAM_NAME, Election

@@ -50,6 +50,8 @@ impl<'a> Wait<'a> {
                 Ok(Some(lease)) => return Ok(lease),
                 Err(error) if error.is_transient() => {
                     self.is_in_doubt |= self.link.sent_count > sent_before;
+                    // An earlier copy can still wait on the connection that is asked next, and is then displaced by the new request.
+                    self.unanswered_at = self.unanswered_at.map(|_| Instant::now());
                     if is_past(RETRY_GRACE) {
                         return Err(error);
                     }
@@ -153,7 +155,7 @@ impl<'a> Wait<'a> {
         };
         // The reply to a cancelled wait differs from that to a timeout only in its time.
         let is_early = *value == Value::Nil && sent_at.elapsed() < wait.mul_f64(0.99);
-        if is_early && !self.may_be_displaced() && !self.is_queuing_off(&connection).await {
+        if is_early && self.is_cancelled(&connection).await {
             return Err(Error::cancelled(&self.hold.key));
         }
         reply
@@ -175,15 +177,24 @@ impl<'a> Wait<'a> {
                 self.hold.session.report_failure(&outcome.connection, &error);
                 Err(error)
             }
-            ("cancelled", _)
-                if self.hold.has_users()
-                    && !self.may_be_displaced()
-                    && !self.is_queuing_off(&outcome.connection).await =>
-            {
+            ("cancelled", _) if self.hold.has_users() && self.is_cancelled(&outcome.connection).await => {
                 Err(Error::cancelled(&self.hold.key))
             }
             _ => Ok(None),
         }
+    }
+
+    /// Whether it was `LOCK.CANCEL` that has ended the wait early.
+    async fn is_cancelled(&mut self, connection: &Arc<Connection>) -> bool {
+        if self.may_be_displaced() || self.is_queuing_off(connection).await {
+            return false;
+        }
+        if self.unanswered_at.is_none() {
+            return true;
+        }
+        // A copy can join the queue long after it was sent. It then waits or holds the lock, whereas `LOCK.CANCEL` ends all copies.
+        let position = self.link.send(connection, self.hold.command("LOCK.POSITION")).await;
+        position.is_ok_and(|position| position.value == Value::Nil)
     }
 
     /// A copy of the request that runs later takes over its place in the queue, which looks like `LOCK.CANCEL`.
