@@ -194,6 +194,7 @@ pub(super) enum CliCommand {
 #[derive(Args, Clone)]
 pub(super) struct LockRequest {
     /// The lock; a file's path is a name like any other
+    #[arg(value_parser = parse_key)]
     pub key: String,
     /// How long to wait for the lock; a plain number means seconds
     #[arg(short, long, visible_alias = "timeout", value_name = "TIME", default_value = "5m", value_parser = parse_seconds)]
@@ -520,6 +521,11 @@ fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
 /// An empty fence is what a script has after a failed `locks acquire`.
 fn parse_fence(text: &str) -> anyhow::Result<String> {
     ensure!(text.is_empty() || text.parse::<NonZeroU64>().is_ok(), "use the number that 'locks acquire' has printed");
+    Ok(text.to_owned())
+}
+
+fn parse_key(text: &str) -> anyhow::Result<String> {
+    ensure!(!text.is_empty(), "the key is empty, perhaps from an unset variable; name the lock");
     Ok(text.to_owned())
 }
 

@@ -35,9 +35,6 @@ pub(super) fn run_command_under_lock(
     mut options: ExecOptions,
     resolve: &dyn Fn(&ConnectArgs) -> CliResult<Vec<ServerTarget>>,
 ) -> ExitCode {
-    if options.lock.key.is_empty() {
-        return usage_error("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");
-    }
     if options.script.len() > 1 {
         return usage_error("-c is given twice; join the commands in one text");
     }

@@ -44,7 +44,7 @@ fn a_lock_is_held_from_one_command_to_the_next_and_only_its_owner_changes_it() {
     assert!(code == 1 && printed.contains("LIMIT"), "{printed}");
     let (code, printed) = run(&fixture, "acquire capped --owner ann");
     assert!(code == 0 && printed.contains("a lease of only 1m"), "{printed}");
-    assert_eq!(run(&fixture, "acquire deploy --owner=").0, 2);
+    assert_eq!(["acquire deploy --owner=", "acquire  --owner ann"].map(|line| run(&fixture, line).0), [2, 2]);
 }
 
 #[test]
