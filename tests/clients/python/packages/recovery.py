@@ -35,6 +35,7 @@ class Recovery:
             self.a_wait_keeps_its_position_beyond_the_servers_limit,
             self.a_renewal_finds_that_the_key_holds_data,
             self.a_kill_of_the_node_costs_only_ephemeral_locks_and_short_leases,
+            self.a_cancellation_right_after_a_kill_of_the_node_ends_a_wait,
         ]
 
     def _start(self, name: str, **options: Any) -> list[Block]:
@@ -111,11 +112,21 @@ class Recovery:
             count = self.node.call("LOCK.STATS")["bound_locks"]
             raise Failure(f"{count} of {len(holders)} locks are renewed; held: {self.node.call('LOCK.LIST', 0)}") from failure
 
-    def a_kill_of_the_node_costs_only_ephemeral_locks_and_short_leases(self) -> None:
+    def a_cancellation_right_after_a_kill_of_the_node_ends_a_wait(self) -> None:
+        """Each driver has no other call. A request that is held up behind one is sent again, and its copy can look like a cancellation."""
         for driver in self.drivers:
             self._take_as_rival(f"cancelled:{driver.library}")
-        # The later grants show that these calls have got their first reply.
         cancelled = self._queue("cancelled")
+        # These grants show that the waiting calls have got their first reply.
+        end_all(self._hold("answered"))
+        self.node.kill()
+        self.node.start()
+        for waiter in cancelled:
+            self.node.await_waiters(waiter.key, 1)
+            self.node.call("LOCK.CANCEL", waiter.key, self.node.call("LOCK.QUEUE", waiter.key)[0]["owner"])
+            waiter.expect_end("LockCancelledError")
+
+    def a_kill_of_the_node_costs_only_ephemeral_locks_and_short_leases(self) -> None:
         holders, readers, released = self._hold("kept"), self._hold("kept:shared", shared=True), self._hold("released")
         ephemeral = self._hold("ephemeral", ephemeral=True)
         waiters = self._queue("kept") + self._queue("ephemeral", ephemeral=True)
@@ -131,10 +142,6 @@ class Recovery:
         # A loss is reported before the lease ends, so a last renewal could still reach a node that returns at once.
         time.sleep(max(0, leases_end_at - time.monotonic()))
         self.node.start()
-        for waiter in cancelled:
-            self.node.await_waiters(waiter.key, 1)
-            self.node.call("LOCK.CANCEL", waiter.key, self.node.call("LOCK.QUEUE", waiter.key)[0]["owner"])
-            waiter.expect_end("LockCancelledError")
         for block in released:
             self.node.await_free(block.key)
         for waiter in waiters:
