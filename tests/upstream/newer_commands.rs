@@ -1,5 +1,7 @@
 //! Commands of servers that are newer than Lockgate get their keys and masters from the upstream's command table.
 
+use std::time::Duration;
+
 use lockgate_testkit::{Cluster, Lockgate, NewerServer, RedisServer, Reply, ServerKind, Wire, command, eventually};
 
 const OK: fn() -> Reply = || Reply::Simple("OK".into());
@@ -74,6 +76,18 @@ fn a_fieldset_belongs_to_its_connection_on_every_master() {
     }
     ann.run("RESET");
     assert!(ann.run(&format!("HIMPORT SET {} a 1", keys[0])).is_error("ERR no such fieldset"));
+}
+
+#[test]
+fn a_newer_command_waits_for_the_command_table_of_a_slow_cluster() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let (relays, url) = NewerServer::for_cluster(&cluster);
+    relays.iter().for_each(|newer| newer.relay.delay_replies(Duration::from_millis(50)));
+    let node = start_node(&url, "");
+    let mut ann = node.wire();
+    assert_eq!(ann.run("HIMPORT PREPARE a a"), OK());
+    let import = format!("HIMPORT SET {} a 1", cluster.key_on(1, "k"));
+    assert_eq!(pipeline(&mut ann, &["MULTI", &import, "EXEC"]).items(), [OK()]);
 }
 
 #[test]
