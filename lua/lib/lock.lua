@@ -6,7 +6,7 @@
 --   is_frozen           1 if nothing new may be granted
 --   node                the calling node
 --   sent_us             when the node sent the script, by its clock
---   queue_ttl_ms        how long a queue is kept after its last change
+--   queue_ttl_ms        how long the queue must last, if the script registers a waiter
 --   known_until_us      the node had the replies to all attempts that it sent until then
 --   stale_call          a call that an earlier run of the node has left in the queue, or ''
 --   min_trusted_fence   a hold with a lower fence may have been brought back by a failover

@@ -99,7 +99,7 @@ impl MasterConnections {
 /// Creates the lock store of a subcommand. It writes under a node ID that no running Lockgate uses.
 pub(super) fn new_lock_store(is_cluster: bool) -> Store {
     let layout = if is_cluster { KeyLayout::BySlot } else { KeyLayout::PerDatabase };
-    Store::new(Arc::from("lockgate-locks"), WallClock::default(), 60_000).with_key_layout(layout)
+    Store::new(Arc::from("lockgate-locks"), WallClock::default()).with_key_layout(layout)
 }
 
 /// Fetches the slot map of the cluster that most of the seed nodes belong to.

@@ -34,3 +34,4 @@ mod topologies;
 mod totals;
 mod upstream;
 mod wait_replicas;
+mod waits;

@@ -89,7 +89,7 @@ fn an_empty_configuration_gives_the_documented_defaults() {
     assert_eq!(config.upstream, Upstream::Embedded);
     assert_eq!(config.default_ttl, Duration::from_secs(30));
     assert_eq!(config.lease_limit(), None);
-    assert_eq!(config.max_wait, Duration::from_secs(600));
+    assert_eq!(config.max_wait.0, None);
     assert_eq!(config.limits.output_buffer, ByteSize(256 << 20));
     assert!(config.worker_count() >= 1);
 }

@@ -36,7 +36,7 @@ pub use settings::{
 };
 
 pub use tree::{ConfigProblem, SettingOrigin};
-pub use units::{ByteSize, Percent};
+pub use units::{ByteSize, Percent, WaitLimit};
 pub use values::{
     AclLines, AuditFailurePolicy, CertUserField, ClientCertPolicy, CommandLine, DeadlockModeConfig, FileMode,
     LogFormat, LogLevel, Mode, RuleReclaim, UnavailablePolicy, UpstreamAuth,

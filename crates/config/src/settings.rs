@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::keys::{SettingSpec, define_table, settings};
 use crate::networks::IpNetworkSet;
-use crate::units::{ByteSize, MAX_DURATION, Percent};
+use crate::units::{ByteSize, MAX_DURATION, Percent, WaitLimit};
 use crate::url::webhook::Webhook;
 use crate::url::{Address, Secret, Upstream};
 use crate::values::{
@@ -97,8 +97,8 @@ settings! {
         default_ttl: Duration = secs(30), range(millis(1), MAX_DURATION), applies(AtRunTime);
         /// A LOCK.* call for a longer lease gets LIMIT; 0s means no limit, or 2h on a quorum and with failover.strict.
         max_ttl: Option<Duration> = None, applies(AtRunTime);
-        /// Longer waits are capped at this.
-        max_wait: Duration = secs(600), range(Duration::ZERO, MAX_DURATION), applies(AtRunTime);
+        /// Longer waits are capped at this; empty means no limit, and 0s no waiting.
+        max_wait: WaitLimit = WaitLimit(None), applies(AtRunTime);
         /// Maximum waiters per key and node; further calls get QUEUEFULL.
         max_queue: usize = 1000, range(1, 10_000_000), applies(AtRunTime);
         /// A waiter outranks one of the next higher level that arrived more than this much later; 0s disables it.

@@ -361,6 +361,16 @@ impl SettingValue for Option<Duration> {
     }
 }
 
+impl SettingValue for crate::WaitLimit {
+    fn from_toml(value: &RawValue) -> Result<Self, ValueError> {
+        let is_unlimited = value.as_text().is_some_and(str::is_empty);
+        (!is_unlimited).then(|| Duration::from_toml(value)).transpose().map(Self)
+    }
+    fn to_toml(&self) -> String {
+        self.0.map(format_duration).to_toml()
+    }
+}
+
 impl SettingValue for ByteSize {
     fn from_toml(value: &RawValue) -> Result<Self, ValueError> {
         let expected = "a size such as \"64kb\", \"256mb\" or \"1gb\"";

@@ -5,6 +5,16 @@ use std::time::Duration;
 /// The maximum duration of any setting. It is small enough that adding it to a clock cannot overflow.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
+/// The value of `max_wait`. Unlike in other optional durations, zero is a limit: no call waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WaitLimit(pub Option<Duration>);
+
+impl WaitLimit {
+    pub fn longest(self) -> Duration {
+        self.0.unwrap_or(MAX_DURATION)
+    }
+}
+
 const TIME_UNITS: [(&str, u128); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 /// A percentage from 1 to 100.

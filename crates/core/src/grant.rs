@@ -18,6 +18,8 @@ pub struct ScriptContext {
     pub current_hold_fence: Option<Fence>,
     /// The lowest fence that any other hold may keep when its owner asks again. The store sets it.
     pub min_trusted_fence: u64,
+    /// The time until the last deadline of the waiters that the script may register, which the queue's key has to outlast.
+    pub longest_wait_ms: u64,
 }
 
 #[derive(Debug, Clone)]
@@ -164,6 +166,7 @@ mod tests {
             stale_waiter: None,
             current_hold_fence: None,
             min_trusted_fence: 0,
+            longest_wait_ms: 0,
         };
         let known = [offer(1, PriorityLevel::Normal), offer(2, PriorityLevel::Normal)];
         let registered_waiter =

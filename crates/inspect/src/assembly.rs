@@ -94,6 +94,7 @@ impl Inspection {
                 node: node.clone(),
                 wait_queues: wait_queues.clone(),
                 queue_driver: queue_driver.clone(),
+                promotions: locks.queues.promotions.clone(),
                 detection_table: detection_table.clone(),
                 local_waiters: local_waiters.clone(),
                 reader: reader.clone(),

@@ -18,6 +18,7 @@ use crate::deadlock::{DeadlockDetector, DeadlockSearch};
 use crate::events::{EventStream, SILENT_END_INTERVAL_MS, SilentClients, WaitReport};
 use crate::freeze::FreezeFollower;
 use crate::holds::{Deletions, Holds, KeepaliveRegistry};
+use crate::promotions::Promotions;
 use crate::queue_driver::{PeerNotices, QueueDriver};
 use crate::renewal::Renewals;
 use crate::wait_queues::{InheritedQueuePositions, WaitQueues};
@@ -175,6 +176,7 @@ pub struct Queues {
     renewals: Arc<Renewals>,
     pub deadlocks: Arc<DeadlockDetector>,
     pub queue_driver: Arc<QueueDriver>,
+    pub promotions: Arc<Promotions>,
 }
 
 impl Queues {
@@ -206,7 +208,8 @@ impl Queues {
             wait_queues: wait_queues.clone(),
             queue_driver: queue_driver.clone(),
         });
-        Queues { confirmation, renewals, deadlocks, queue_driver }
+        let promotions = Arc::new(Promotions::new(queue_driver.clone()));
+        Queues { confirmation, renewals, deadlocks, queue_driver, promotions }
     }
 }
 
@@ -224,7 +227,7 @@ pub struct Calls {
 impl Calls {
     fn new(node: &Arc<Node>, tables: &Tables, queues: &Queues) -> Self {
         let Tables { stream, wait_queues, call_ids, keepalives, holds, .. } = tables;
-        let Queues { confirmation, renewals, deadlocks, queue_driver } = queues;
+        let Queues { confirmation, renewals, deadlocks, queue_driver, promotions } = queues;
         let admission = Arc::new(Admission {
             node: node.clone(),
             keepalives: keepalives.clone(),
@@ -261,6 +264,7 @@ impl Calls {
             call_ids: call_ids.clone(),
             wait_queues: wait_queues.clone(),
             queue_driver: queue_driver.clone(),
+            promotions: promotions.clone(),
             deadlocks: deadlocks.clone(),
             holds: holds.clone(),
             keepalives: keepalives.clone(),

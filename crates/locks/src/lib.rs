@@ -17,6 +17,7 @@ pub mod events;
 pub mod freeze;
 pub mod holds;
 pub mod logic;
+pub mod promotions;
 pub mod queue_driver;
 pub mod renewal;
 pub mod value;

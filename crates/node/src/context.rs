@@ -57,7 +57,7 @@ impl Node {
 }
 
 fn new_store(settings: &LockSettings, me: &LocalNode, leases: Arc<LeaseRegistry>) -> Arc<Store> {
-    let store = Store::new(me.id.clone(), settings.clock.clone(), settings.queue_ttl_ms())
+    let store = Store::new(me.id.clone(), settings.clock.clone())
         .with_key_layout(settings.key_layout)
         .with_lease_registry(leases);
     let store = Arc::new(store);

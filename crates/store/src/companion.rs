@@ -29,6 +29,9 @@ pub const FREEZES_KEY: &[u8] = b"lockgate:freezes";
 /// The families and scripts that were detected as locks. It is in the database that the upstream URL selects.
 pub const DETECTED_KEY: &[u8] = b"lockgate:detected";
 
+/// The priorities that waiters have been promoted to. It is in the database that the upstream URL selects.
+pub const PROMOTIONS_KEY: &[u8] = b"lockgate:promotions";
+
 /// The hash in which a master lists the nodes that keep leases, and the hash with their notes during a recovery.
 const ROSTER_KEY: &[u8] = b"lockgate:nodes";
 const NOTES_KEY: &[u8] = b"lockgate:notes";

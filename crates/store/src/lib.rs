@@ -19,6 +19,7 @@ pub mod permissions;
 mod permits;
 pub mod plain;
 pub mod probe;
+pub mod promotions;
 pub mod quorum;
 pub mod recovery;
 pub mod reply;

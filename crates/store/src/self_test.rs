@@ -128,6 +128,7 @@ fn script_context(now_us: u64) -> ScriptContext {
         stale_waiter: None,
         current_hold_fence: None,
         min_trusted_fence: 0,
+        longest_wait_ms: 0,
     }
 }
 

@@ -62,8 +62,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Creates the store for the Lockgate node named `node`. A wait queue key expires `queue_ttl_ms` after its last change.
-    pub fn new(node: Arc<str>, clock: WallClock, queue_ttl_ms: u64) -> Self {
+    /// Creates the store for the Lockgate node named `node`.
+    pub fn new(node: Arc<str>, clock: WallClock) -> Self {
         let fences = Arc::new(FenceAllocator::new(clock));
         let freezes = Arc::new(Freezes::new(fences.clone()));
         let quorum = Arc::new(Quorum::new(node.clone(), fences.clone(), freezes.clone()));
@@ -81,8 +81,7 @@ impl Store {
             keys_awaited_elsewhere: KeyMask::ALL.0.into(),
         };
         let configured_layout = KeyLayout::PerDatabase;
-        let queue_ttl_ms = queue_ttl_ms.into();
-        let encoder = ScriptEncoder { node, fences, configured_layout, capabilities, queue_ttl_ms };
+        let encoder = ScriptEncoder { node, fences, configured_layout, capabilities };
         let quorum_commands = QuorumCommands::new(quorum.clone());
         let guard_review = GuardReview::new(quorum.clone());
         Store { encoder, decoder, script_runner: Arc::new(script_runner), quorum, quorum_commands, guard_review }
@@ -177,16 +176,6 @@ impl Store {
     /// Sets the keys for which other nodes may have waiters. A `SET NX` on any other key needs no script.
     pub fn set_keys_awaited_elsewhere(&self, keys: KeyMask) {
         self.script_runner.keys_awaited_elsewhere.store(keys.0, Ordering::Relaxed);
-    }
-
-    /// Raises the lifetime of queue keys to at least `queue_ttl_ms`, so that they outlive the longest wait.
-    pub fn raise_queue_ttl(&self, queue_ttl_ms: u64) {
-        self.encoder.queue_ttl_ms.fetch_max(queue_ttl_ms, Ordering::Relaxed);
-    }
-
-    #[cfg(feature = "testing")]
-    pub fn queue_ttl_ms(&self) -> u64 {
-        self.encoder.queue_ttl_ms.load(Ordering::Relaxed)
     }
 
     #[cfg(feature = "testing")]

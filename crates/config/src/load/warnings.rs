@@ -153,9 +153,9 @@ fn warn_about_lock_rules(config: &Config, rule_origins: &[SettingOrigin], warnin
             );
             warn("match", message);
         }
-        if let Some(wait) = rule.wait.filter(|wait| *wait > config.max_wait) {
+        if let Some(wait) = rule.wait.filter(|wait| *wait > config.max_wait.longest()) {
             let wait = units::format_duration(wait);
-            let max_wait = units::format_duration(config.max_wait);
+            let max_wait = units::format_duration(config.max_wait.longest());
             warn("wait", format!("is {wait}, but is capped at max_wait ({max_wait}); lower it, or raise max_wait"));
         }
         if let Some((key, message)) = ineffective_rule_setting(rule) {

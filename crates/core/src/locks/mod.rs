@@ -18,4 +18,4 @@ pub use script_types::MIN_UNIQUE_SET_NX_BYTES;
 pub use script_types::RankInput;
 pub use script_types::RegisteredWaiter;
 pub use script_types::ValueSpec;
-pub use settings::QueueSettings;
+pub use settings::{QUEUE_TTL_MARGIN_MS, QueueSettings};

@@ -16,6 +16,7 @@ pub struct QueueSettings {
     pub retry_max_ms: u64,
     /// How long a lock stays reserved for a waiter until the waiter's node confirms the grant, in ms.
     pub claim_ms: u64,
-    /// How long the upstream queue key outlives its last change, in ms.
-    pub queue_key_ttl_ms: u64,
 }
+
+/// How long a queue's key on the upstream outlives the last deadline of its waiters.
+pub const QUEUE_TTL_MARGIN_MS: u64 = 60_000;

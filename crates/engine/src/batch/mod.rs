@@ -192,7 +192,11 @@ impl Batch {
             let context = match &calls[..] {
                 [Call::Acquire(attempt, ..) | Call::SetNx(attempt, _)] => attempt.script_context(clock, holds),
                 [Call::Release(release)] => release.script_context(clock),
-                _ => script_context(clock, &empty_grant_input(started_at, 0)),
+                calls => {
+                    let mut input = empty_grant_input(started_at, 0);
+                    input.last_deadline = calls.iter().filter_map(Call::deadline).max().unwrap_or_default();
+                    script_context(clock, &input)
+                }
             };
             let mut script_calls = Vec::with_capacity(calls.len());
             script_calls.extend(calls.iter().filter_map(Call::script_call));
@@ -251,6 +255,14 @@ async fn run_script(
 }
 
 impl Call {
+    #[inline]
+    fn deadline(&self) -> Option<MonotonicTime> {
+        match self {
+            Call::Acquire(attempt, ..) | Call::SetNx(attempt, _) => attempt.deadline,
+            Call::Release(_) | Call::Pending(_) => None,
+        }
+    }
+
     #[inline]
     fn script_call(&self) -> Option<BatchScriptCall<'_>> {
         match self {

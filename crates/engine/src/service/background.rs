@@ -31,6 +31,7 @@ enum Task {
     RosterPolls,
     SetLocks,
     Freezes,
+    Promotions,
     Pollers,
     Recovery,
     LeaseChecks,
@@ -45,7 +46,7 @@ enum Task {
 }
 
 /// The tasks other than the watch link, with the names that they have in the log.
-const TASKS: [(Task, &str); 23] = [
+const TASKS: [(Task, &str); 24] = [
     (Task::Detection, "detection"),
     (Task::Adoption, "adoption"),
     (Task::DetectionByWaiters, "detection by waiters"),
@@ -58,6 +59,7 @@ const TASKS: [(Task, &str); 23] = [
     (Task::RosterPolls, "roster polls"),
     (Task::SetLocks, "set locks"),
     (Task::Freezes, "freezes"),
+    (Task::Promotions, "promotions"),
     (Task::Pollers, "pollers"),
     (Task::Recovery, "recovery"),
     (Task::LeaseChecks, "lease checks"),
@@ -123,6 +125,7 @@ impl LockService {
                         })
                         .await
                 }
+                Task::Promotions => self.locks.queues.promotions.follow(router).await,
                 Task::Pollers => self.libraries.fair.sweep().await,
                 Task::Recovery => lockgate_recovery::follow_masters(&self.recovery, router).await,
                 Task::LeaseChecks => {

@@ -35,7 +35,6 @@ impl LockService {
         settings.user_limits.replace(&config.acl.limits);
         // The store is below the settings, so it cannot read them itself.
         store.set_restart_guard_ms(settings.restart_guard_ms());
-        store.raise_queue_ttl(settings.queue_ttl_ms());
         store.leases().raise_lease_max(settings.unseen_lease_ms());
         self.locks.on_settings_changed();
     }

@@ -12,6 +12,7 @@ use lockgate_core::locks::rank::WaiterRank;
 use lockgate_libraries::detection::DetectionTable;
 use lockgate_locks::context::RequestContext;
 use lockgate_locks::logic::queue::{Event, Waiter};
+use lockgate_locks::promotions::Promotions;
 use lockgate_locks::queue_driver::QueueDriver;
 use lockgate_locks::wait_queues::WaitQueues;
 use lockgate_node::Node;
@@ -34,6 +35,7 @@ pub struct WaiterCommands {
     pub node: Arc<Node>,
     pub wait_queues: Arc<WaitQueues>,
     pub queue_driver: Arc<QueueDriver>,
+    pub promotions: Arc<Promotions>,
     pub detection_table: Arc<DetectionTable>,
     pub local_waiters: Arc<LocalWaiters>,
     pub reader: Arc<LockReader>,
@@ -162,6 +164,7 @@ impl WaiterCommands {
             self.node.clock.now(),
         );
         let was_queued = effects.map(|effects| self.queue_driver.execute_effects(effects, key, &service())).is_some();
+        self.promotions.end(key, owner);
         self.queue_driver.unconfirmed_waiters.cancel(key, owner) || was_queued
     }
 
@@ -173,7 +176,7 @@ impl WaiterCommands {
         service: impl FnOnce() -> LinkCaller,
     ) -> Option<WaiterRank> {
         self.local_waiters.queued_rank(key, owner)?;
-        self.queue_driver.apply_event(key, Event::Promote { owner: owner.into(), level }, &service());
+        self.promotions.promote(key, owner, level, &service());
         self.local_waiters.rank_of(key, owner)
     }
 

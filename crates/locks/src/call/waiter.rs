@@ -34,6 +34,7 @@ use crate::deadlock::DeadlockDetector;
 use crate::events::{self, EventStream, WaitingClient};
 use crate::holds::{Holds, KeepaliveRegistry, LeaseOutcome};
 use crate::logic::queue::{AcquireRequest, AcquireResult, Event, GrantInput, Principal};
+use crate::promotions::Promotions;
 use crate::queue_driver::{QueueDriver, QueuePanicGuard};
 use crate::renewal::{InitialLease, Renewals};
 use crate::wait_queues::WaitQueues;
@@ -46,6 +47,7 @@ pub struct Waiters {
     pub call_ids: Arc<CallIdGenerator>,
     pub wait_queues: Arc<WaitQueues>,
     pub queue_driver: Arc<QueueDriver>,
+    pub promotions: Arc<Promotions>,
     pub deadlocks: Arc<DeadlockDetector>,
     pub holds: Arc<Holds>,
     pub keepalives: Arc<KeepaliveRegistry>,
@@ -395,7 +397,7 @@ impl Waiter {
         if self.state.position.arrival_us == 0 {
             self.state.position.arrival_us = arrival_us;
         }
-        let Waiters { node, deadlocks, stream, .. } = &*self.waiters;
+        let Waiters { node, deadlocks, stream, promotions, .. } = &*self.waiters;
         let Node { clock, .. } = &**node;
         let Waiter { request, key, .. } = &*self;
         if self.state.wait_graph_entry.is_some() {
@@ -406,6 +408,9 @@ impl Waiter {
                     events::Event::CallQueued { key, owner: &self.shown_owner(), priority: request.priority },
                     clock.now(),
                 );
+            }
+            if let Principal::Owner(owner) = &request.caller {
+                promotions.on_call_queued(key, owner.as_bytes(), &self.service_caller);
             }
             self.state.wait_graph_entry =
                 deadlocks.register_wait(request, key, self.state.connection, holder_value.as_deref(), arrival_us);
@@ -488,12 +493,19 @@ impl Waiter {
                 }
                 return Ok(None);
             }
-            if *is_new && self.state.position.arrival_us != 0 && !self.is_delayed_retry && !self.request.is_standby {
-                let is_library = matches!(self.request.value_spec, ValueSpec::SetNx { .. });
-                let client = WaitingClient { owner: &self.shown_owner(), is_library, client: &wait.ctx.client };
-                self.waiters.stream.record_queued(&self.key, client, self.waiters.node.clock.now());
-            }
+            self.on_granted(wait.ctx, *is_new);
             return Ok(Some(answer));
+        }
+    }
+
+    fn on_granted(&self, ctx: &RequestContext, is_new: bool) {
+        if is_new && self.state.position.arrival_us != 0 && !self.is_delayed_retry && !self.request.is_standby {
+            let is_library = matches!(self.request.value_spec, ValueSpec::SetNx { .. });
+            let client = WaitingClient { owner: &self.shown_owner(), is_library, client: &ctx.client };
+            self.waiters.stream.record_queued(&self.key, client, self.waiters.node.clock.now());
+        }
+        if let Principal::Owner(owner) = &self.request.caller {
+            self.waiters.promotions.end(&self.key, owner.as_bytes());
         }
     }
 

@@ -240,6 +240,7 @@ pub fn script_context(clock: &Clock, grant_input: &GrantInput) -> ScriptContext 
         stale_waiter: grant_input.stale_waiter,
         current_hold_fence: None,
         min_trusted_fence: 0,
+        longest_wait_ms: grant_input.last_deadline.micros_since(grant_input.sent_at) / 1000,
     }
 }
 

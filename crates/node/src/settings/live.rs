@@ -14,7 +14,6 @@ pub struct LiveSettings {
     default_ttl_ms: AtomicU64,
     max_ttl_ms: AtomicU64,
     max_wait_ms: AtomicU64,
-    highest_max_wait_ms: AtomicU64,
     max_queue: AtomicUsize,
     promote_after_us: AtomicU64,
     waiter_bytes_max: AtomicU64,
@@ -45,7 +44,6 @@ impl LiveSettings {
             default_ttl_ms: AtomicU64::default(),
             max_ttl_ms: AtomicU64::default(),
             max_wait_ms: AtomicU64::default(),
-            highest_max_wait_ms: AtomicU64::default(),
             max_queue: AtomicUsize::default(),
             promote_after_us: AtomicU64::default(),
             waiter_bytes_max: AtomicU64::default(),
@@ -63,8 +61,7 @@ impl LiveSettings {
     pub fn replace(&self, config: &Config) {
         self.default_ttl_ms.store(duration_ms(config.default_ttl), Relaxed);
         self.max_ttl_ms.store(config.max_ttl.map_or(0, duration_ms), Relaxed);
-        self.highest_max_wait_ms.fetch_max(duration_ms(config.max_wait), Relaxed);
-        self.max_wait_ms.store(duration_ms(config.max_wait), Relaxed);
+        self.max_wait_ms.store(duration_ms(config.max_wait.longest()), Relaxed);
         self.max_queue.store(config.max_queue, Relaxed);
         self.promote_after_us.store(config.promote_after.map_or(0, duration_ms).saturating_mul(1000), Relaxed);
         self.waiter_bytes_max.store(config.limits.waiting_bytes.0 as u64, Relaxed);
@@ -94,12 +91,6 @@ impl LiveSettings {
     #[inline]
     pub(super) fn max_wait_ms(&self) -> u64 {
         self.max_wait_ms.load(Relaxed)
-    }
-
-    /// The highest `max_wait` since the start. A wait that began under that limit may still last.
-    #[inline]
-    pub(super) fn highest_max_wait_ms(&self) -> u64 {
-        self.highest_max_wait_ms.load(Relaxed)
     }
 
     /// Most waiters of one key on this node.

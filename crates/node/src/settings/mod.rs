@@ -25,8 +25,6 @@ use lockgate_upstream::cluster::slot::Slot;
 
 use crate::peers::SigningKey;
 
-/// An upstream queue outlives the longest wait by this many ms.
-const QUEUE_TTL_MARGIN_MS: u64 = 60_000;
 const GUARDED_MAX_TTL_MS: u64 = GUARDED_MAX_TTL.as_secs() * 1000;
 /// Where leases have no limit, the release of a hold whose grant this node has not seen is remembered for this long. A master that comes
 /// back with even older data keeps that lock until its lease ends.
@@ -262,12 +260,6 @@ impl LockSettings {
         doubled.clamp(1, self.retry_max_ms.max(1))
     }
 
-    /// The TTL of an upstream queue, which exceeds the longest possible wait.
-    #[inline]
-    pub fn queue_ttl_ms(&self) -> u64 {
-        self.live.highest_max_wait_ms().saturating_add(QUEUE_TTL_MARGIN_MS)
-    }
-
     /// How long a restarted quorum master may not vote. This is the longest lease that the master may have forgotten.
     pub fn restart_guard_ms(&self) -> u64 {
         match self.master_mode {
@@ -345,7 +337,6 @@ impl LockSettings {
             retry_base_ms: self.retry_base_ms,
             retry_max_ms: self.retry_max_ms,
             claim_ms: self.claim_timeout_ms.max(1),
-            queue_key_ttl_ms: self.queue_ttl_ms(),
         }
     }
 }

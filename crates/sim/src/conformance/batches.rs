@@ -33,6 +33,7 @@ const CONTEXT: ScriptContext = ScriptContext {
     stale_waiter: None,
     current_hold_fence: None,
     min_trusted_fence: 0,
+    longest_wait_ms: 0,
 };
 /// Leases are multiples of this, so that a slow machine does not affect the comparison.
 const HOUR_MS: u64 = 3_600_000;
@@ -196,7 +197,7 @@ fn masked(reply: &Reply) -> String {
 fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
     let rng = &mut Rng::with_seed(seed);
     let leases = RegistryControl::new(LeaseRegistry::new(1 << 20, HOUR_MS, RecordRules::default()));
-    let store = Store::new("n".into(), WallClock::default(), HOUR_MS).with_lease_registry(leases.share());
+    let store = Store::new("n".into(), WallClock::default()).with_lease_registry(leases.share());
     let mut highest = randomize_state(rng, link, &store, &leases);
     let calls =
         (0..rng.u64(2..30)).map(|call| (format!("k{}", rng.usize(..KEY_COUNT)), random_attempt(rng, CallId(call))));
@@ -293,7 +294,7 @@ fn a_command_that_the_upstream_refuses_fails_only_the_calls_that_need_it() {
 fn a_follower_runs_only_if_the_call_before_it_has_got_a_free_lock() {
     let server = Server::start();
     let link = DirectLink::new(&server);
-    let store = Store::new("n".into(), WallClock::default(), HOUR_MS);
+    let store = Store::new("n".into(), WallClock::default());
     link.run(&format!("SET k2 {} PX {HOUR_MS}", VALUES[3].replace("anna", "bob")));
     let rng = &mut Rng::with_seed(0);
     let attempts = (0..).map(|call| random_attempt(rng, CallId(call))).filter(|attempt| attempt.rank_input.may_queue);

@@ -24,6 +24,7 @@ const CONTEXT: ScriptContext = ScriptContext {
     stale_waiter: None,
     current_hold_fence: None,
     min_trusted_fence: 0,
+    longest_wait_ms: 0,
 };
 
 /// Claims for `ann`: one on the sending node and one on another node.
@@ -40,7 +41,7 @@ impl Fixture {
     fn new(link: &MirroredLink, claim: &'static [u8]) -> Self {
         let fixture = Fixture {
             link: link.clone(),
-            store: Store::new("n".into(), WallClock::default(), LEASE_MS),
+            store: Store::new("n".into(), WallClock::default()),
             key: LockKey::new(0, KEY),
             claim,
         };

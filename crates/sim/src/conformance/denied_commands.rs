@@ -34,6 +34,7 @@ const CONTEXT: ScriptContext = ScriptContext {
     stale_waiter: None,
     current_hold_fence: None,
     min_trusted_fence: 0,
+    longest_wait_ms: 0,
 };
 const HOLD: &[u8] = b"ann\x1f7\x1f1\x1f1\x1fn:4\x1fmeta";
 /// A claim whose fence is above every fence that the node has seen.
@@ -119,7 +120,7 @@ impl Fixture {
     }
 
     fn store(node: &str) -> Store {
-        Store::new(node.into(), WallClock::default(), LEASE_MS)
+        Store::new(node.into(), WallClock::default())
     }
 
     /// Puts the lock into one of [`STATES`].

@@ -51,11 +51,12 @@ const CONTEXT: ScriptContext = ScriptContext {
     stale_waiter: None,
     current_hold_fence: None,
     min_trusted_fence: 0,
+    longest_wait_ms: 0,
 };
 
 /// Runs each command that distinguishes data from locks, and returns its name and whether it treated the key as data.
 fn classify_with_each_command(link: &MirroredLink) -> Vec<(&'static str, bool)> {
-    let store = Store::new("n".into(), WallClock::default(), LEASE_MS);
+    let store = Store::new("n".into(), WallClock::default());
     let key = LockKey::new(0, KEY);
     let run_release = |releasing_owner, fence| {
         poll_ready(store.release(&link.caller(), &key, releasing_owner, fence, &[], CONTEXT, false))

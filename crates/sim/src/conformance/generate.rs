@@ -13,7 +13,7 @@ pub const NODES: [&str; 3] = ["n", "n:1", "n:10"];
 pub const KEYS: [&[u8]; 3] = [b"k", b"k2", b"%{k}\x00"];
 /// Leases far enough apart that a stall of the test machine cannot make one look like another.
 pub const LEASES_MS: [u64; 4] = [200_000, 400_000, 600_000, 800_000];
-pub const QUEUE_TTLS_MS: [u64; 2] = [300_000, 500_000];
+pub const LONGEST_WAITS_MS: [u64; 2] = [300_000, 500_000];
 /// Values not written by `LOCK.*`: `SET NX` values, bare owner names, and malformed lock values.
 pub const FOREIGN_VALUES: [&[u8]; 16] = [
     b"v",

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 
 use super::coverage::{Coverage, KeyState};
-use super::generate::{self, KEYS, LEASES_MS, NODES, QUEUE_TTLS_MS};
+use super::generate::{self, KEYS, LEASES_MS, LONGEST_WAITS_MS, NODES};
 use super::server::{MirroredLink, poll_ready};
 use super::spec::{KeyContent, Sender, Spec, SpecError};
 use lockgate_core::domain::{CallId, Fence, LockKey, WallClock};
+use lockgate_core::locks::QUEUE_TTL_MARGIN_MS;
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::{CandidateWaiter, HandOverTask, ValueSpec};
 use lockgate_core::value::LockValue;
@@ -54,7 +55,7 @@ impl<'a> ConformanceRun<'a> {
         link.run(&[b"FLUSHALL"]);
         let mut rng = fastrand::Rng::with_seed(seed);
         let stores = NODES.map(|node| {
-            let store = Store::new(node.into(), WallClock::default(), generate::one_of(&mut rng, &QUEUE_TTLS_MS));
+            let store = Store::new(node.into(), WallClock::default());
             match rng.u8(..3) {
                 0 => store.fences().set_fence_floor(1),
                 1 => store.fences().raise_floor_on_connect(link.now_us(), true),
@@ -111,6 +112,7 @@ impl<'a> ConformanceRun<'a> {
         let registration = self.spec.queues.get(KEYS[key_index]).and_then(|queue| queue.waiters.get(NODES[node]));
         let stale_waiter = registration.map(|registration| registration.offer.call).filter(|_| self.rng.u8(..4) == 0);
         let store = &self.stores[node];
+        let longest_wait_ms = generate::one_of(&mut self.rng, &LONGEST_WAITS_MS);
         let sender = Sender {
             node: NODES[node].into(),
             sent_us: self.sent_us,
@@ -119,7 +121,7 @@ impl<'a> ConformanceRun<'a> {
             floor: store.fences().fence_floor(),
             ahead_us: store.fences().failover_offset_us(),
             failover_floor: store.fences().min_fence_since_failover(),
-            queue_ttl_ms: store.queue_ttl_ms(),
+            queue_ttl_ms: longest_wait_ms + QUEUE_TTL_MARGIN_MS,
         };
         let context = ScriptContext {
             sent_at_us: self.sent_us,
@@ -127,6 +129,7 @@ impl<'a> ConformanceRun<'a> {
             stale_waiter,
             current_hold_fence: None,
             min_trusted_fence: 0,
+            longest_wait_ms,
         };
         CallSetup { key_index, node, sender, context, offers, is_rule_key: self.rng.bool() }
     }

@@ -356,6 +356,7 @@ fn script_context(sim: &Simulation) -> ScriptContext {
         stale_waiter: None,
         current_hold_fence: None,
         min_trusted_fence: 0,
+        longest_wait_ms: 0,
     }
 }
 
@@ -579,7 +580,7 @@ fn start_node(sim: &Rc<Simulation>, number: usize) -> Rc<Store> {
             (START_US + us).saturating_add_signed(skew.load(Ordering::Relaxed))
         }
     });
-    let store = Rc::new(Store::new(format!("n{number}").as_str().into(), clock, 1000));
+    let store = Rc::new(Store::new(format!("n{number}").as_str().into(), clock));
     store.set_restart_guard_ms(sim.scenario.guard_ms);
     if !sim.scenario.has_ties {
         let sim = sim.clone();
@@ -674,7 +675,7 @@ fn run_concurrent_bootstrap(seed: u64) -> u64 {
                 let started_at = sim.started_at;
                 move || START_US + u64::try_from(started_at.elapsed().as_micros()).expect("the run is short")
             });
-            let store = Rc::new(Store::new(format!("n{node}").as_str().into(), clock, 1000));
+            let store = Rc::new(Store::new(format!("n{node}").as_str().into(), clock));
             store.set_restart_guard_ms(7_200_000);
             store
         };
@@ -715,7 +716,7 @@ fn several_nodes_may_take_the_first_lock_together() {
 fn a_value_left_on_one_master_is_not_a_lock() {
     block_on_paused(async {
         let sim = new_simulation(0);
-        let store = Store::new("n".into(), WallClock::new(|| START_US), 1000);
+        let store = Store::new("n".into(), WallClock::new(|| START_US));
         let value = |owner: &str| format!("{owner}\x1f5\x1f1\x1f1\x1fn:{}\x1f", CallId(7));
         for (index, owner) in (0..sim.masters.len()).zip(["w1", "w2", "w3", "w4", "w5"]) {
             let link = SimulatedLink::new(&sim, index);
@@ -747,7 +748,7 @@ fn a_value_left_on_one_master_is_not_a_lock() {
 fn a_step_waits_while_a_majority_has_not_answered_the_previous_one() {
     block_on_paused(async {
         let sim = new_simulation(0);
-        let quorum = lockgate_store::Store::new("n".into(), WallClock::default(), 60_000).quorum().clone();
+        let quorum = lockgate_store::Store::new("n".into(), WallClock::default()).quorum().clone();
         let key = LockKey::new(0, b"job");
         let all = SimulatedLink::to_quorum(&sim);
         let max_minority = (sim.masters.len() - 1) / 2;
@@ -775,7 +776,7 @@ fn a_client_write_reaches_every_master_and_gets_one_reply() {
     block_on_paused(async {
         let sim = new_simulation(0);
         let key = LockKey::new(0, b"job");
-        let store = Store::new("n".into(), WallClock::new(|| START_US), 1000);
+        let store = Store::new("n".into(), WallClock::new(|| START_US));
         let all = SimulatedLink::to_quorum(&sim);
         let send = async |argv: &[&str]| {
             let mut request = Vec::new();
@@ -875,7 +876,7 @@ fn a_batch_runs_its_calls_in_order_on_a_majority() {
     block_on_paused(async {
         let sim = new_simulation(0);
         let key = LockKey::new(0, b"job");
-        let store = Store::new("n".into(), WallClock::new(|| START_US), 1000);
+        let store = Store::new("n".into(), WallClock::new(|| START_US));
         let all = SimulatedLink::to_quorum(&sim);
         sim.faults_disabled.set(true);
         let [ann, bob] = [(1, "ann"), (2, "bob")].map(|(call, owner)| new_attempt(CallId(call), owner, 60_000));

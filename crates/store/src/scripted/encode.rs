@@ -1,7 +1,6 @@
 //! Encodes the keys and arguments of the lock scripts. The header of each script in `lua/` lists them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::companion::{KeyLayout, QUEUE_KEY_PREFIX};
 use crate::error::{Result, unexpected_reply};
@@ -15,7 +14,7 @@ use crate::transition::*;
 use lockgate_core::domain::{CallId, LockKey, PriorityLevel};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::rank::{self, PriorityRankParts, WaiterRank};
-use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, RankInput, ValueSpec};
+use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, QUEUE_TTL_MARGIN_MS, RankInput, ValueSpec};
 use lockgate_core::mode::{LockMode, admissible_prefix};
 use lockgate_core::value::{LockValue, NewValue, mode_of, owner_of};
 use lockgate_upstream::capabilities::{Capabilities, Capability};
@@ -38,8 +37,6 @@ pub(crate) struct ScriptEncoder {
     pub fences: Arc<FenceAllocator>,
     pub configured_layout: KeyLayout,
     pub capabilities: Arc<Capabilities>,
-    /// The TTL of a wait queue key, which restarts whenever the queue changes.
-    pub queue_ttl_ms: AtomicU64,
 }
 
 impl ScriptEncoder {
@@ -249,8 +246,14 @@ impl ScriptEncoder {
 
     /// Pushes the lowest fence that may be issued, and the context that `lua/lib/lock.lua` describes.
     fn push_script_context(&self, args: &mut ScriptArgs, context: ScriptContext, is_frozen: bool) {
-        let ScriptContext { sent_at_us, attempts_known_until_us, stale_waiter, current_hold_fence, min_trusted_fence } =
-            context;
+        let ScriptContext {
+            sent_at_us,
+            attempts_known_until_us,
+            stale_waiter,
+            current_hold_fence,
+            min_trusted_fence,
+            longest_wait_ms,
+        } = context;
         args.push_number(self.fences.fence_floor()).push_with(|out| {
             let mut fields = FieldWriter(out);
             fields.append_number(self.fences.failover_offset_us()).end_field();
@@ -258,7 +261,7 @@ impl ScriptEncoder {
             fields.append(if is_frozen { b"1" } else { b"0" }).end_field();
             fields.append(self.node.as_bytes()).end_field();
             fields.append_number(sent_at_us).end_field();
-            fields.append_number(self.queue_ttl_ms.load(Ordering::Relaxed)).end_field();
+            fields.append_number(longest_wait_ms + QUEUE_TTL_MARGIN_MS).end_field();
             fields.append_number(attempts_known_until_us).end_field();
             if let Some(stale_call) = stale_waiter {
                 fields.append_call_id(stale_call);

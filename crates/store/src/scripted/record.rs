@@ -204,6 +204,7 @@ mod tests {
             stale_waiter: None,
             current_hold_fence: None,
             min_trusted_fence: 0,
+            longest_wait_ms: 0,
         };
         let input = GrantInput { key, is_rule_key: false, offered_waiters: &[], context };
         let holds = vec![HeldLock::new(reported, 60_000)];

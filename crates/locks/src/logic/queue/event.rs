@@ -77,6 +77,8 @@ pub struct GrantInput {
     pub stale_waiter: Option<CallId>,
     /// The ID of the wait queue that sends the script; 0 for none.
     pub queue_id: u64,
+    /// No wait that the script may register lasts longer.
+    pub last_deadline: MonotonicTime,
 }
 
 impl GrantInput {

@@ -64,7 +64,8 @@ impl FastPathCall {
     #[inline]
     pub fn grant_input(&self) -> GrantInput {
         let FastPathCall { started_at: sent_at, queue_id, .. } = *self;
-        GrantInput { sent_at, attempts_known_until: sent_at, queue_id, ..GrantInput::default() }
+        let last_deadline = self.deadline.unwrap_or_default();
+        GrantInput { sent_at, attempts_known_until: sent_at, queue_id, last_deadline, ..GrantInput::default() }
     }
 
     /// Creates a wait queue that contains this call, with its acquire script in flight. Used when another call touches the key.
@@ -137,7 +138,6 @@ mod tests {
         retry_base_ms: 50,
         retry_max_ms: 2000,
         claim_ms: 900,
-        queue_key_ttl_ms: 1000,
     };
     const NOW: MonotonicTime = MonotonicTime(5_000_000);
 

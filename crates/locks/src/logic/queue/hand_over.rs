@@ -15,7 +15,7 @@ impl WaitQueue {
         }
         self.scripts.drop_expired_undos(now);
         self.calls.unpin(self.unverified_grants.take_expired(now));
-        self.upstream_entry.expire_if_orphaned(self.best_waiter(), self.settings.queue_key_ttl_ms, now);
+        self.upstream_entry.expire_if_orphaned(self.best_waiter(), self.calls.last_deadline, now);
         if self.next_hand_over_at().is_none_or(|at| at > now) {
             return;
         }

@@ -32,7 +32,7 @@ impl WaitQueue {
             let call = &mut self.calls[id];
             if Some(&call.request.caller) == actor { None } else { call.pin_as_candidate(&self.settings, now) }
         });
-        self.upstream_entry.grant_input(offers.take(count).collect(), self.id, now)
+        self.upstream_entry.grant_input(offers.take(count).collect(), self.id, self.calls.last_deadline, now)
     }
 
     pub(super) fn enqueue(&mut self, id: CallId) {

@@ -173,7 +173,6 @@ mod tests {
         retry_base_ms: 50,
         retry_max_ms: 2000,
         claim_ms: 1000,
-        queue_key_ttl_ms: 1000,
     };
 
     fn enqueue_waiter(queue: &mut WaitQueue, number: u64, name: &str, priority: PriorityLevel) {

@@ -27,7 +27,6 @@ const SETTINGS: QueueSettings = QueueSettings {
     retry_base_ms: 50,
     retry_max_ms: 2000,
     claim_ms: 1000,
-    queue_key_ttl_ms: 60_000,
 };
 
 /// A wait queue with a manual clock. Unless a test says otherwise, the lock is held by an owner named "holder".
@@ -1120,7 +1119,7 @@ fn checks_without_progress_back_off() {
         assert!(immediate_checks <= 3, "the checks do not back off");
     }
     assert_eq!(
-        scenario.queue.upstream_entry.grant_input(Vec::new(), 0, MonotonicTime(0)).stale_waiter,
+        scenario.queue.upstream_entry.grant_input(Vec::new(), 0, MonotonicTime(0), MonotonicTime(0)).stale_waiter,
         Some(CallId(999)),
         "the unknown call is reported as stale"
     );

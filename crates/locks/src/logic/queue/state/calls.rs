@@ -30,6 +30,8 @@ pub struct CallTable {
     poll_tickets: BTreeSet<(MonotonicTime, CallId)>,
     /// The total size of all owners, values and metadata.
     pub bytes: usize,
+    /// The latest time at which any call that was in the table may still wait, or keep its position by polling.
+    pub last_deadline: MonotonicTime,
 }
 
 const CALL_MISSING_MESSAGE: &str = "a call is kept while a script in flight may refer to it";
@@ -66,6 +68,7 @@ impl CallTable {
         actor_calls.pending.push(request.call);
         actor_calls.count += 1;
         self.bytes += request.size_bytes();
+        self.last_deadline = self.last_deadline.max(request.deadline.unwrap_or(now).plus_ms(request.ticket_ms));
         let attempt_state = if is_deferred { AttemptState::Deferred } else { AttemptState::Idle };
         let before = self.by_id.insert(request.call, Box::new(AcquireState::new(request, now, attempt_state)));
         assert!(before.is_none(), "a call id was used twice");

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use lockgate_core::domain::{CallId, MonotonicTime};
-use lockgate_core::locks::{CandidateWaiter, RegisteredWaiter};
+use lockgate_core::locks::{CandidateWaiter, QUEUE_TTL_MARGIN_MS, RegisteredWaiter};
 
 use super::CallTable;
 use crate::logic::queue::event::GrantInput;
@@ -113,11 +113,11 @@ impl UpstreamQueueEntry {
         !self.is_awaiting_attempt && self.state != QueueEntryState::Known(best)
     }
 
-    /// Stops trying to remove an upstream queue entry that has had no local waiter for `ttl_ms`. The upstream has expired it by then.
-    pub fn expire_if_orphaned(&mut self, best: RegisteredWaiter, ttl_ms: u64, now: MonotonicTime) {
+    /// Stops trying to remove an upstream queue entry without a local waiter, once the upstream has expired it.
+    pub fn expire_if_orphaned(&mut self, best: RegisteredWaiter, last_deadline: MonotonicTime, now: MonotonicTime) {
         if best.is_some() || !self.is_stale(best) {
             self.orphaned_since = None;
-        } else if now >= self.orphaned_since.get_or_insert(now).plus_ms(ttl_ms) {
+        } else if now >= last_deadline.max(*self.orphaned_since.get_or_insert(now)).plus_ms(QUEUE_TTL_MARGIN_MS) {
             self.state = QueueEntryState::Known(None);
         }
     }
@@ -127,13 +127,27 @@ impl UpstreamQueueEntry {
     }
 
     /// Builds the input that a script needs to grant the lock and to update this node's upstream queue entry.
-    pub fn grant_input(&self, candidates: Vec<CandidateWaiter>, queue_id: u64, now: MonotonicTime) -> GrantInput {
+    pub fn grant_input(
+        &self,
+        candidates: Vec<CandidateWaiter>,
+        queue_id: u64,
+        last_deadline: MonotonicTime,
+        now: MonotonicTime,
+    ) -> GrantInput {
         let attempts_known_until = self
             .attempts_in_flight
             .first()
             .map_or(now, |(sent_at, _)| MonotonicTime(sent_at.0.saturating_sub(1)).min(now));
         let UpstreamQueueEntry { epoch: registration_epoch, stale_waiter, .. } = *self;
-        GrantInput { candidates, sent_at: now, attempts_known_until, registration_epoch, stale_waiter, queue_id }
+        GrantInput {
+            candidates,
+            sent_at: now,
+            attempts_known_until,
+            registration_epoch,
+            stale_waiter,
+            queue_id,
+            last_deadline,
+        }
     }
 
     fn record_stale_waiter(&mut self, registered: RegisteredWaiter, calls: &CallTable) {
