@@ -2,7 +2,7 @@
 
 use lockgate_testkit::client::key;
 use lockgate_testkit::deployment::Deployment;
-use lockgate_testkit::upstream::UpstreamKind;
+use lockgate_testkit::upstream::{Upstream, UpstreamKind};
 use lockgate_testkit::{Fixture, Reply, Wire, eventually};
 
 const MINUTE_MS: i64 = 60_000;
@@ -47,7 +47,7 @@ fn the_queue_outlasts_a_longer_wait_that_has_moved_to_its_front() {
 }
 
 fn a_promotion_lasts_until_its_owner_has_the_lock(kind: UpstreamKind) {
-    let mut deployment = Deployment::for_failovers(kind);
+    let mut deployment = Deployment::start(Upstream::start(kind), 2, "");
     let key = key("job");
     let acquire = |owner: &str| format!("LOCK.ACQUIRE {key} {owner} TTL 50000 WAIT 60000");
     let mut operator = deployment.nodes[0].wire();
