@@ -78,6 +78,8 @@ async function run(session, verb, ...args) {
 
 function describe(error) {
     if (error instanceof AggregateError) return error.errors.map(describe).join("\t");
+    // ioredis throws only the `EXECABORT` of a transaction, and attaches the errors that have caused it.
+    if (error.previousErrors?.length > 0) return error.previousErrors.map(describe).join("\t");
     return `${error.constructor.name}: ${error.message.replaceAll("\n", " ")}`;
 }
 
