@@ -155,8 +155,8 @@ impl Ledger {
         self.enforce_memory_limit();
     }
 
-    /// Whether `record` shows that a detected key now holds data: its value lacks the form of the key's tokens, as when a cache has
-    /// replaced its placeholder.
+    /// Whether `record` shows that the key now holds data: a write has replaced a `LOCK.*` hold, or the value of a detected key lacks the
+    /// form of its tokens, as when a cache has replaced its placeholder.
     #[inline]
     fn shows_data(&self, key: &LockKey, found: Option<usize>, record: &Record<'_>) -> bool {
         let KeyState::Present { content, .. } = record.state else { return false };
@@ -164,8 +164,13 @@ impl Ledger {
             return false;
         }
         let known = found.map(|at| self.entries[at].value()).filter(|value| !value.is_empty());
+        let replaces_hold = || {
+            matches!(record.origin, Origin::Write | Origin::WriteToLock(_))
+                && found.is_some_and(|at| self.entries[at].is_lease() && self.entries[at].fence() > 0)
+        };
         match content {
             Ok(value) if Some(value) == known || LockValue::parse(value).is_some() || is_group_marker(value) => false,
+            Ok(_) if replaces_hold() => true,
             Ok(value) if !is_snapshot(value) => (self.rules.token_form_of)(key).is_some_and(|form| !form.fits(value)),
             // A hash, a sorted set or a long value can be a lock, but counts as data if the key's known value was a string.
             Ok(_) | Err(Unprotected::Size | Unprotected::Type) => {

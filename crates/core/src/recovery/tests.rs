@@ -120,6 +120,15 @@ fn a_write_that_was_sent_to_a_lock_is_data_if_the_lock_was_removed_before_it_ran
 }
 
 #[test]
+fn a_write_that_replaces_a_native_hold_is_data() {
+    for origin in [Origin::Write, Origin::WriteToLock(5)] {
+        let mut node = ledger(&[(5, Take(&hold(5)))]);
+        node.record(&key(), Record { number: 7, position: 0, state: present(b"cached data"), origin }, NOW);
+        assert!(!node.has_lock(&key()), "{origin:?}");
+    }
+}
+
+#[test]
 fn a_claim_or_a_group_marker_is_never_recorded_as_a_lock() {
     for found in [&b"\x1f0\x1f1\x1f5\x1fn:1?\x1f"[..], crate::group::ANY_SHARED_GROUP] {
         assert!(!ledger(&[(10, Take(ANN)), (20, Take(found))]).has_lock(&key()));
