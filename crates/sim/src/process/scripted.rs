@@ -295,11 +295,15 @@ fn cleanup_keeps_waiters_of_running_nodes() {
 
 #[test]
 fn waiters_keep_their_order_when_the_clock_of_the_upstream_is_set_back() {
-    for (mode, promote_after_ms) in [("", 0), ("", 60_000)] {
+    for (mode, promote_after_ms) in [("", 0), ("", 60_000), (" LIMIT 1", 0)] {
         let config = move |config: &mut Config| {
             config.promote_after = (promote_after_ms > 0).then(|| Duration::from_millis(promote_after_ms))
         };
         with_nodes(2, config, move |world| async move {
+            if !mode.is_empty() {
+                // The checker knows only exclusive holds, and would end the link that writes a group.
+                world.net.on_changes(|_, _| {});
+            }
             let mut holder = connect(&world, 0);
             acquire(&mut holder, &format!("LOCK.ACQUIRE a w TTL 60000{mode}")).await;
             let mut waiters = Vec::new();
@@ -311,11 +315,7 @@ fn waiters_keep_their_order_when_the_clock_of_the_upstream_is_set_back() {
             assert_eq!(run(&mut holder, "LOCK.RELEASE a w").await, Reply::Integer(1));
             for (number, waiter) in waiters.iter_mut().enumerate() {
                 let reply = waiter.read_reply().await;
-                let lock = match run(&mut holder, "LOCK.HOLDERS a").await {
-                    Reply::Array(all) => all.first().map(|one| field(one, "owner").clone()),
-                    _ => None,
-                };
-                assert!(matches!(reply, Some(Reply::Integer(_))), "waiter {number}{mode}: {reply:?}, {lock:?}");
+                assert!(matches!(reply, Some(Reply::Integer(_))), "waiter {number}{mode}: {reply:?}");
                 assert_eq!(run(waiter, &format!("LOCK.RELEASE a w{number}")).await, Reply::Integer(1));
             }
             assert!(world.upstream_keys(b"lockgate:q:").is_empty());
