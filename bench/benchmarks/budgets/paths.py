@@ -12,6 +12,8 @@ from servers.nodes import Node
 from servers.wire import Connection, Word, request
 
 RELEASE_DIGEST = hashlib.sha1(RELEASE_SCRIPT.encode()).hexdigest()
+# The longest lease that is not copied to a peer.
+SHORT_LEASE_MS = 60_000
 COUNTERS = 100
 COUNTER_SCRIPT = "local count = redis.call('INCR', KEYS[1]) if count == 1 then redis.call('EXPIRE', KEYS[1], ARGV[1]) end return count"
 COUNTER_DIGEST = hashlib.sha1(COUNTER_SCRIPT.encode()).hexdigest()
@@ -136,16 +138,16 @@ def _on_two_nodes(path: HotPath) -> HotPath:
     return replace(path, name=f"two nodes: {path.name}", setup=Setup.TWO_NODES)
 
 
-def _acquire(*options: Word) -> Step:
-    return lambda key, owner: [request(b"LOCK.ACQUIRE", key, owner, b"TTL", LEASE_MS, *options)]
+def _acquire(*options: Word, lease_ms: int = LEASE_MS) -> Step:
+    return lambda key, owner: [request(b"LOCK.ACQUIRE", key, owner, b"TTL", lease_ms, *options)]
 
 
 def _release(key: bytes, owner: bytes) -> list[bytes]:
     return [request(b"LOCK.RELEASE", key, owner)]
 
 
-def _set(*options: Word) -> Step:
-    return lambda key, token: [request(b"SET", key, token, *options, b"PX", LEASE_MS)]
+def _set(*options: Word, lease_ms: int = SHORT_LEASE_MS) -> Step:
+    return lambda key, token: [request(b"SET", key, token, *options, b"PX", lease_ms)]
 
 
 def _release_by_script(key: bytes, token: bytes) -> list[bytes]:
@@ -172,6 +174,8 @@ ALL = [
     replace(_pipelines("pairs in a used slot of a cluster", 16, [_acquire(), _release], b"lock:{used}"), setup=Setup.CLUSTER),
     *map(_on_two_nodes, [
         *(_pipelines("SET NX and a release script", depth, [_set(b"NX"), _release_by_script], b"order") for depth in (1, 16)),
+        _pipelines("a long SET NX and a release script", 1, [_set(b"NX", lease_ms=LEASE_MS), _release_by_script], b"order"),
+        _pipelines("a short acquire and release", 1, [_acquire(lease_ms=SHORT_LEASE_MS), _release], b"deploy"),
         *(_pipelines("acquire with WAIT and release", depth, [_acquire(b"WAIT", LEASE_MS), _release], b"deploy") for depth in (1, 16)),
         _pipelines("lock calls before a GET", 1, [_before_get(_acquire(b"WAIT", LEASE_MS)), _before_get(_release)], b"deploy"),
         _data("cache keys", _cache_entry),

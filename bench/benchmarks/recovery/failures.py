@@ -24,6 +24,9 @@ SETTLE_S = 3.0
 PRODUCTION_GUIDE = Path(__file__).parents[3] / "docs/deploy/production.md"
 FAILOVER_GOAL_S = 5
 FAILOVER_TIMEOUT_S = 50
+# How long before the master a node with a lease is killed, and by how much that may lengthen the failover.
+CRASH_LEAD_S = 5
+CRASH_DELAY_GOAL_S = 3
 
 
 def _restart(options: Options, count: int, lease_ms: int) -> Figures:
@@ -49,7 +52,7 @@ def measure_restart(options: Options) -> str:
     return table(("held locks", "leases of 1 minute", "leases of 10 minutes"), rows, "Seconds to the first grant after an empty restart")
 
 
-def _fail_over(options: Options) -> Figures:
+def _fail_over(options: Options, has_crash: bool) -> Figures:
     with ExitStack() as cleanup:
         guide = PRODUCTION_GUIDE.read_text()
         settings = {name: int(value) for name, value in re.findall(r"^sentinel (\S+) main (\d+)$", guide, re.MULTILINE)}
@@ -57,7 +60,11 @@ def _fail_over(options: Options) -> Figures:
         for name, value in re.findall(r"^(min-replicas\S+) (\d+)$", guide, re.MULTILINE):
             for server in (*upstream.masters, *upstream.replicas):
                 server.run("CONFIG", "SET", name, value)
-        node, _ = start_nodes(cleanup, options.binary, upstream, config='links.hold = "15s"\n')
+        node, peer = start_nodes(cleanup, options.binary, upstream, config='links.hold = "15s"\n')
+        hold_locks(peer, range(1), SHORT_MS)
+        if has_crash:
+            peer.kill()
+            time.sleep(CRASH_LEAD_S)
         connection = cleanup.enter_context(Connection(node.port, FAILOVER_TIMEOUT_S))
         killed_at = time.monotonic()
         upstream.masters[0].kill()
@@ -69,11 +76,13 @@ def _fail_over(options: Options) -> Figures:
 
 
 def measure_failover(options: Options) -> str:
-    rounds = Rounds(options.rounds, [0], lambda _: _fail_over(options))
-    longest_s = max(rounds.values(0, "from_kill_s"))
+    rounds = Rounds(options.rounds, [False, True], functools.partial(_fail_over, options))
+    longest_s = max(rounds.values(False, "from_kill_s"))
+    crash_delay_s = rounds.median(True, "from_kill_s") - rounds.median(False, "from_kill_s")
     rows = [
-        ("from the kill, median", f"{rounds.median(0, 'from_kill_s'):.2f}"),
+        ("from the kill, median", f"{rounds.median(False, 'from_kill_s'):.2f}"),
         ("from the kill, at most", judged(longest_s, longest_s <= FAILOVER_GOAL_S)),
-        ("from Sentinel's `+promoted-slave`, at most", f"{max(rounds.values(0, 'from_promotion_s')):.2f}"),
+        ("from Sentinel's `+promoted-slave`, at most", f"{max(rounds.values(False, 'from_promotion_s')):.2f}"),
+        (f"more if a node has crashed {CRASH_LEAD_S} s before, median", judged(crash_delay_s, crash_delay_s <= CRASH_DELAY_GOAL_S)),
     ]
     return table(("", "seconds to the first grant"), rows, "Sentinel failover")
