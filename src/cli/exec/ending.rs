@@ -35,11 +35,12 @@ fn killed_status(signal: Signal) -> u8 {
 
 /// The signal that has ended the command, if it was meant for the whole job. `received` are those that `exec` has got.
 ///
-/// A signal for the process group can kill the command before `exec` sees it, so the status alone counts too. A command that succeeds after
-/// SIGINT or SIGHUP has given them another meaning, as an editor or a server does.
-pub(super) fn find_interruption(command_status: u8, received: SigSet) -> Option<Signal> {
+/// A signal for the process group can kill the command before `exec` sees it, so `killed_by` alone counts too. A status above 128 does not,
+/// because programs such as git exit with those. A command that succeeds after SIGINT or SIGHUP has given them another meaning, as an editor
+/// or a server does.
+pub(super) fn find_interruption(command_status: u8, killed_by: Option<Signal>, received: SigSet) -> Option<Signal> {
     ENDING_SIGNALS.into_iter().find(|signal| {
-        command_status == killed_status(*signal)
+        killed_by == Some(*signal)
             || (received.contains(*signal) && (command_status != 0 || *signal == Signal::SIGTERM))
     })
 }
@@ -56,9 +57,11 @@ mod tests {
 
     #[test]
     fn a_command_that_has_outlived_a_signal_and_succeeded_was_not_interrupted() {
-        let find = |status, received: &[Signal]| find_interruption(status, received.iter().copied().collect());
+        let find = |status, received: &[Signal]| find_interruption(status, None, received.iter().copied().collect());
         assert_eq!([find(0, &[]), find(7, &[]), find(7, &[Signal::SIGUSR1]), find(0, &[Signal::SIGHUP])], [None; 4]);
-        assert_eq!([find(143, &[]), find(0, &[Signal::SIGTERM])], [Some(Signal::SIGTERM); 2]);
+        let killed = find_interruption(143, Some(Signal::SIGTERM), SigSet::empty());
+        assert_eq!([killed, find(0, &[Signal::SIGTERM])], [Some(Signal::SIGTERM); 2]);
+        assert_eq!(find(129, &[]), None);
         assert_eq!(find(1, &[Signal::SIGINT]), Some(Signal::SIGINT));
     }
 }

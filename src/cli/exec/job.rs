@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt;
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitCode};
 
 use nix::sys::prctl;
@@ -45,6 +46,8 @@ pub(super) struct SupervisedJob {
     pub fatal_signals: SigSet,
     /// The command's exit status as a shell reports it, once it has been reaped. Its descendants may still run.
     pub exit_status: Option<u8>,
+    /// The signal that has killed the command.
+    pub killed_by: Option<Signal>,
     pids_sent_sigterm: HashSet<Pid>,
 }
 
@@ -73,6 +76,7 @@ impl SupervisedJob {
             members: Members::All,
             fatal_signals: SigSet::empty(),
             exit_status: None,
+            killed_by: None,
             pids_sent_sigterm: HashSet::new(),
         })
     }
@@ -85,6 +89,7 @@ impl SupervisedJob {
     pub fn reap_children(&mut self) -> bool {
         let reaped = process_tree::reap_exited_children(self.command_pid);
         self.exit_status = self.exit_status.or(reaped.exit_status.map(shell_exit_code));
+        self.killed_by = self.killed_by.or(reaped.exit_status.and_then(|status| status.signal()?.try_into().ok()));
         if self.exit_status.is_some() {
             self.fatal_signals.extend(reaped.fatal_signals);
         }

@@ -278,7 +278,7 @@ impl JobSupervisor {
 
     /// Decides about the processes that the command has left running.
     fn handle_command_exit(&mut self, status: u8, job: &mut SupervisedJob, schedule: &mut KillSchedule) {
-        match find_interruption(status, self.received_signals) {
+        match find_interruption(status, job.killed_by, self.received_signals) {
             Some(signal) => {
                 self.stop_job(Stop::Signal(signal), format!("{signal} has ended the command"), job, schedule)
             }

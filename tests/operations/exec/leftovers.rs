@@ -47,8 +47,8 @@ fn exec_keeps_the_lock_for_a_background_job_but_not_for_a_daemon() {
 fn with_close_every_process_goes_on_without_the_lock() {
     let fixture = Fixture::new();
     let folder = JobFolder::new();
-    let wrapper = folder.spawn(exec(&fixture, &["-o"], &["sh", "-c", "sh work job & exit 7"]));
-    assert_eq!(wait_for_exit(wrapper), (Some(7), String::new()));
+    let wrapper = folder.spawn(exec(&fixture, &["-o"], &["sh", "-c", "sh work job & exit 129"]));
+    assert_eq!(wait_for_exit(wrapper), (Some(129), String::new()));
     assert!(state(folder.pid("job")).is_some() && fixture.holder("deploy").is_none());
 }
 
