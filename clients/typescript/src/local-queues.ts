@@ -35,14 +35,14 @@ export class LocalQueues<W extends Waiter> {
   /** Notes that `quitter` has missed its turn. */
   chooseHeir(key: string, quitter: W, now: number): W | undefined {
     const queue = this.#queues.get(key);
-    if (!queue || !quitter.request.isExclusive) return undefined;
+    if (!queue || !quitter.request.isExclusive || quitter.request.isLeadership) return undefined;
     const isOverloaded = now < queue.missedAt + OVERLOAD_MS;
     queue.missedAt = now;
     if (!isOverloaded) return undefined;
     const earliestStart = now - (now - quitter.startedAt) * HEIR_AGE_PART;
     return [...queue.waiters].find(
       ({ request, startedAt, state }) =>
-        request.isExclusive && request.priority === quitter.request.priority && startedAt >= earliestStart && state === "waiting",
+        request.isExclusive && !request.isLeadership && request.priority === quitter.request.priority && startedAt >= earliestStart && state === "waiting",
     );
   }
 }

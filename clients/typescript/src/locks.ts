@@ -65,6 +65,7 @@ export class Locks {
   lead<T>(key: string, value: string, work: Block<T>): Promise<T>;
   lead<T>(key: string, value: string, options: LeadOptions, work: Block<T>): Promise<T>;
   lead<T>(key: string, value: string, third: LeadOptions | Block<T> | undefined, fourth?: Block<T>): Promise<T> {
+    if (typeof third === "function" && fourth !== undefined) return Promise.reject(new TypeError("the options of lead go before its work"));
     const [options = {}, work] = typeof third === "function" ? [{}, third] : [third, fourth];
     return this[scope].lead(key, value, options, work);
   }

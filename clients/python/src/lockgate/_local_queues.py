@@ -47,7 +47,7 @@ class LocalQueues[W: Waiter]:
     def choose_heir(self, key: bytes, quitter: W, now: float) -> W | None:
         """Notes that `quitter` has missed its turn."""
         queue = self._queues.get(key)
-        if not queue or not quitter.request.is_exclusive:
+        if not queue or not quitter.request.is_exclusive or quitter.request.is_leadership:
             return None
         is_overloaded = now < queue.missed_at + _OVERLOAD_S
         queue.missed_at = now
@@ -55,7 +55,7 @@ class LocalQueues[W: Waiter]:
             return None
         earliest_start = now - (now - quitter.started_at) * _HEIR_AGE_PART
         for waiter in queue.waiters:
-            is_alike = waiter.request.is_exclusive and waiter.request.priority == quitter.request.priority
+            is_alike = waiter.request.is_exclusive and not waiter.request.is_leadership and waiter.request.priority == quitter.request.priority
             if is_alike and waiter.started_at >= earliest_start and waiter.is_waiting():
                 return waiter
         return None
