@@ -46,6 +46,10 @@ impl<'a> DetectedLocks<'a> {
         self.families_of(key).any(|family| KeyScope::Detected(family.tokens).is_lock_attempt(value, has_expiry, false))
     }
 
+    pub(super) fn has_family(&self, key: &[u8]) -> bool {
+        self.families_of(key).next().is_some()
+    }
+
     fn families_of(&self, key: &[u8]) -> impl Iterator<Item = &StoredFamily> {
         let is_data = !self.families.is_empty() && is_data_by_name(self.rules, key);
         let key = LockKey::new(self.db, key);

@@ -132,13 +132,14 @@ impl DirectLocks<'_> {
         let mut denied = DeniedKeys::default();
         let mut gaps = Gaps::default();
         let mut known_layout = None;
+        let mut first_skipped = HashMap::new();
         for (master, connection) in masters.connections.iter().enumerate() {
             connection.keep_idle_times().map_err(fail)?;
             let mut next = Some(b"0".to_vec());
             while let Some(cursor) = next {
                 let page = connection.scan_string_keys(&cursor, &options, MAX_LOCK_VALUE_BYTES).map_err(fail)?;
                 let StringPage { strings, denied_keys, next: next_cursor } = page.map_err(fail)?;
-                denied.add(&denied_keys, self.rules);
+                denied.add(&denied_keys, |key| is_lock_by_name(self.rules, key) || self.detected.has_family(key));
                 for record in self.select_holds(connection, &strings, filter)? {
                     let hold = (record.key.clone(), record.owner.clone(), record.kind.clone());
                     let holding = masters_by_hold.entry(hold).or_default();
@@ -148,7 +149,8 @@ impl DirectLocks<'_> {
                         continue;
                     }
                     if let Some(doubt) = self.find_doubt(&record, &mut known_layout).map_err(fail)? {
-                        gaps.add([doubt.to_owned()]);
+                        let example = first_skipped.entry(doubt).or_insert_with(|| table_cell(&record.key));
+                        gaps.add([format!("{doubt}. One of them is '{example}'")]);
                     } else if let Err(error) = visit(record.into()) {
                         return report_io_error(&error).map(|()| Gaps::default());
                     }
@@ -247,10 +249,16 @@ impl HoldSource for DirectHolds<'_> {
 
     fn list_holds(&mut self, filter: &LockFilter) -> CliResult<(Vec<ListedLock>, Gaps)> {
         let mut holds = Vec::new();
-        let gaps = self.locks.for_each(filter, &mut |lock| {
+        let mut gaps = self.locks.for_each(filter, &mut |lock| {
             holds.push(lock);
             Ok(())
         })?;
+        let listed_count = holds.len();
+        holds.retain(|hold| hold.record.kind != LockKind::SetNx || is_lock_by_name(self.locks.rules, &hold.record.key));
+        gaps.add((holds.len() < listed_count).then(|| {
+            "skipped the strings of detected families, which only a node can tell from data; use --connect, or name each key"
+                .to_owned()
+        }));
         Ok((holds, gaps))
     }
 
@@ -299,10 +307,10 @@ struct DeniedKeys {
 }
 
 impl DeniedKeys {
-    fn add(&mut self, keys: &[Vec<u8>], rules: &[RuleConfig]) {
+    fn add(&mut self, keys: &[Vec<u8>], may_be_lock: impl Fn(&[u8]) -> bool) {
         self.count += keys.len();
         if self.first_lock.is_none() {
-            self.first_lock = keys.iter().find(|key| is_lock_by_name(rules, key)).cloned();
+            self.first_lock = keys.iter().find(|key| may_be_lock(key)).cloned();
         }
     }
 

@@ -26,11 +26,16 @@ fn a_direct_connection_finds_the_detected_locks_or_fails() {
     });
     client.run(&format!("SET order:2 {TOKEN} NX PX 600000"));
     client.run("SET order:3 paid EX 600");
-    for subcommand in [&["list"][..], &["export"], &["force", "--match", "order:*", "--yes"]] {
+    for subcommand in [&["list"][..], &["export"]] {
         assert_incomplete(&locks(&fixture, subcommand, b""), "give the nodes' --fair");
         let printed = stdout_of(&locks(&fixture, &[subcommand, &["--fair", "*"]].concat(), b""));
         assert!(printed.contains("order:2") && !printed.contains("order:3"), "{printed}");
     }
+    // Data with a token and an expiry would look the same.
+    let force_all = ["force", "--match", "order:*", "--yes", "--fair", "*"];
+    assert_incomplete(&locks(&fixture, &force_all, b""), "only a node can tell from data");
+    assert_eq!(client.run("EXISTS order:2"), Reply::Int(1));
+    stdout_of(&locks(&fixture, &["force", "order:2", "--fair", "*"], b""));
     assert_eq!(["order:2", "order:3"].map(|key| client.run(&format!("EXISTS {key}"))), [Reply::Int(0), Reply::Int(1)]);
 }
 
@@ -58,6 +63,7 @@ fn a_direct_export_or_force_fails_beside_a_setnx_lock_and_does_the_rest() {
     for subcommand in [&["export"][..], &["force", "--match", "lock:*", "--yes"]] {
         let output = locks(&fixture, subcommand, b"");
         assert_incomplete(&output, "without an expiry");
+        assert_incomplete(&output, "'lock:old'");
         assert!(text(&output.stdout).contains("lock:new"), "{output:?}");
     }
     assert_eq!(client.run("KEYS lock:*").items(), [Reply::bulk("lock:old")]);
