@@ -19,6 +19,8 @@ use lockgate_telemetry::log::print_error;
 /// The longest wait of a call that blocks its connection. A node that hangs is noticed after this time.
 const BLOCKING_WAIT_MAX: Duration = Duration::from_secs(30);
 const POLL_WAIT: Duration = Duration::from_secs(2);
+/// How long after its deadline an invocation still tries to learn whether it has got the lock.
+const LATE_RETRY_TIME: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const TRANSIENT_ERRORS: [&str; 7] =
     ["UNAVAILABLE", "LOADING", "BUSY ", "READONLY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN"];
@@ -44,13 +46,16 @@ struct Acquisition<'a> {
     owner: &'a str,
     ttl: Option<Duration>,
     deadline: Instant,
+    /// When a try first failed after the deadline.
+    late_since: Option<Instant>,
     invocation: Invocation<'a>,
 }
 
 pub(super) fn acquire(nodes: &[ServerTarget], request: &LockRequest, owner: &str, ttl: Option<Duration>) -> CliResult {
     let deadline = Instant::now() + request.wait();
     let key = &request.key;
-    let mut acquisition = Acquisition { request, owner, ttl, deadline, invocation: Invocation::new(key, owner) };
+    let mut acquisition =
+        Acquisition { request, owner, ttl, deadline, late_since: None, invocation: Invocation::new(key, owner) };
     let mut server = select_node(nodes).map_err(fail)?;
     let mut connection = Ok(acquisition.connect(&server).map_err(|error| fail(server.diagnose_error(&error)))?);
     let fence = loop {
@@ -68,13 +73,19 @@ pub(super) fn acquire(nodes: &[ServerTarget], request: &LockRequest, owner: &str
             }
             Ok((Answer::Busy(freeze), _)) if is_over => return Err(report_busy_lock(request, freeze)),
             Ok((Answer::Busy(_), connection)) => Ok(connection),
-            Err(error) if is_over || !may_pass(&error) => return Err(fail(server.diagnose_error(&error))),
+            Err(error) if !may_pass(&error) || acquisition.is_out_of_tries() => {
+                let is_unknown = may_pass(&error) && acquisition.invocation.unanswered_count > 0;
+                let advice =
+                    is_unknown.then(|| format!("; '{owner}' may have got '{key}', which 'locks release' frees"));
+                return Err(fail(server.diagnose_error(&error) + &advice.unwrap_or_default()));
+            }
             Err(_) => {
                 server = select_node(nodes).unwrap_or(server);
                 acquisition.connect(&server)
             }
         };
-        std::thread::sleep((asked_at + RETRY_DELAY).min(deadline).saturating_duration_since(Instant::now()));
+        let retry_at = if is_over { asked_at + RETRY_DELAY } else { deadline.min(asked_at + RETRY_DELAY) };
+        std::thread::sleep(retry_at.saturating_duration_since(Instant::now()));
     };
     if let Some(refusal) = &acquisition.invocation.refusal {
         print_error(format_args!("warning: cannot rule out another invocation under the owner '{owner}': {refusal}"));
@@ -83,6 +94,12 @@ pub(super) fn acquire(nodes: &[ServerTarget], request: &LockRequest, owner: &str
 }
 
 impl Acquisition<'_> {
+    fn is_out_of_tries(&mut self) -> bool {
+        let now = Instant::now();
+        now >= self.deadline
+            && (!self.invocation.needs_retry() || now >= *self.late_since.get_or_insert(now) + LATE_RETRY_TIME)
+    }
+
     fn connect(&self, server: &ServerTarget) -> io::Result<Connection> {
         let mut client = server.connect(REPLY_TIMEOUT)?;
         self.invocation.name_connection(&mut client)?;
@@ -92,11 +109,16 @@ impl Acquisition<'_> {
 
     fn ask(&mut self, connection: &mut Connection) -> io::Result<Answer> {
         let turn = self.invocation.take_turn(&mut connection.client)?;
+        let unanswered_before = self.invocation.unanswered_count;
         let answer = self.request_unless_taken(connection);
         if !answer.as_ref().is_err_and(is_timeout_or_disconnect) {
             self.invocation.end_turn(&mut connection.client, turn);
         }
-        answer?.map_or_else(|| self.await_outcome(&mut connection.client), Ok)
+        let answer = answer.and_then(|answer| answer.map_or_else(|| self.await_outcome(&mut connection.client), Ok));
+        if !answer.as_ref().is_err_and(|error| is_timeout_or_disconnect(error) || error.to_string().contains(" may ")) {
+            self.invocation.unanswered_count = unanswered_before;
+        }
+        answer
     }
 
     /// Returns `None` if the request waits in the queue.
@@ -111,7 +133,7 @@ impl Acquisition<'_> {
         let blocking_time = if *may_poll { Duration::ZERO } else { wait.min(BLOCKING_WAIT_MAX) };
         let mut words = self.request_words(if *may_poll { wait } else { blocking_time });
         words.extend((*may_poll && !wait.is_zero()).then(|| "ASYNC".to_owned()));
-        self.invocation.has_asked = true;
+        self.invocation.unanswered_count += 1;
         match client.call_until(&to_args(&words), Instant::now() + blocking_time + REPLY_TIMEOUT)? {
             Value::Nil => Ok(Some(Answer::Busy(None))),
             Value::Int(0) => Ok(None),

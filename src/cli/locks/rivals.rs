@@ -4,19 +4,23 @@
 //! An invocation looks for the owner's hold and wait before it asks. Two that start together would both find nothing, so the look and the
 //! request happen under a *turn*: a key beside the lock, which lasts for a few milliseconds. After a lost connection, an invocation knows
 //! its own hold by the name of its connections.
+//!
+//! The turn is set in a transaction, where no rule, freeze or statistic applies to it. A quorum refuses that without a rule, and closes the
+//! connection while its first master is down. The turn is then taken as a lock, which excludes the other form too.
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use redis::Value;
 
-use crate::cli::client::{BlockingClient, ValueExt, error_text};
+use crate::cli::client::{BlockingClient, error_text};
 use crate::cli::direct::REPLY_TIMEOUT;
 use crate::cli::fields::{map_bytes, map_u64};
 
 /// How long the turn of an invocation that was killed holds up the next one.
 const TURN_LEASE: Duration = Duration::from_secs(5);
 const TURN_RETRY_DELAY: Duration = Duration::from_millis(10);
+const NO_RULE_ERROR: &str = "ERR no rule names";
 
 /// What was found of other invocations under the same owner.
 #[derive(PartialEq, Eq)]
@@ -34,9 +38,10 @@ pub(super) struct Invocation<'a> {
     turn_key: String,
     /// The name of its connections, and the value of its turn. It is too short for a token, so no node detects the turn as a lock.
     name: String,
-    /// Until a request has been sent, every hold and wait of the owner is another's.
-    pub has_asked: bool,
-    /// The node's first refusal of a command that is needed to find a rival.
+    is_turn_a_lock: bool,
+    /// The requests that may have been granted, or may still wait. Without one, every hold and wait of the owner is another's.
+    pub unanswered_count: u32,
+    /// The first reason why a rival may have been missed.
     pub refusal: Option<String>,
 }
 
@@ -44,33 +49,32 @@ impl<'a> Invocation<'a> {
     pub fn new(key: &'a str, owner: &'a str) -> Self {
         let turn_key = format!("{key}:acquiring:{owner}");
         let name = format!("acquire-{:07x}", fastrand::u32(..1 << 28));
-        Invocation { key, owner, turn_key, name, has_asked: false, refusal: None }
+        Invocation { key, owner, turn_key, name, is_turn_a_lock: false, unanswered_count: 0, refusal: None }
     }
 
-    /// If that is refused, a retry takes any hold of the owner for its own.
+    /// Whether another try can succeed where the last one has failed, even after the deadline.
+    pub fn needs_retry(&self) -> bool {
+        self.unanswered_count > 0 || self.is_turn_a_lock
+    }
+
+    /// If that is refused, a retry cannot tell its own hold from another's, and says so.
     pub fn name_connection(&self, client: &mut BlockingClient) -> io::Result<()> {
         client.call(&[b"CLIENT", b"SETNAME", self.name.as_bytes()]).map(drop)
     }
 
-    /// Waits for the turn, and returns until when it may be ended. Returns `None` if the user may not take it.
+    /// Waits for the turn, and returns until when it may be ended. Returns `None` if it cannot be had.
     pub fn take_turn(&mut self, client: &mut BlockingClient) -> io::Result<Option<Instant>> {
-        let lease_ms = TURN_LEASE.as_millis().to_string();
-        let key = self.turn_key.as_bytes();
-        // In a transaction, no rule or freeze applies to the key.
-        let commands: [&[&[u8]]; 3] =
-            [&[b"MULTI"], &[b"SET", key, self.name.as_bytes(), b"NX", b"PX", lease_ms.as_bytes()], &[b"EXEC"]];
         let give_up_at = Instant::now() + 2 * TURN_LEASE;
         while Instant::now() < give_up_at {
             let asked_at = Instant::now();
-            let replies = client.pipeline(&commands, asked_at + REPLY_TIMEOUT)?;
-            // Without the permission for `MULTI`, the `SET` has run alone.
-            match replies[2].as_array().and_then(<[Value]>::first).unwrap_or(&replies[1]) {
-                Value::Okay => return Ok(Some(asked_at + TURN_LEASE / 2)),
-                Value::Nil => std::thread::sleep(TURN_RETRY_DELAY),
-                _ => {
-                    let mut errors = replies[1..].iter().chain(replies[2].as_array().unwrap_or_default());
-                    return self.note_refusal(errors.find_map(error_text).unwrap_or_default()).map(|()| None);
+            let reply = self.ask_for_turn(client).inspect_err(|_| self.is_turn_a_lock = true)?;
+            match (error_text(&reply), reply) {
+                (None, Value::Nil) => std::thread::sleep(TURN_RETRY_DELAY),
+                (None, _) => return Ok(Some(asked_at + TURN_LEASE / 2)),
+                (Some(error), _) if error.starts_with(NO_RULE_ERROR) && !self.is_turn_a_lock => {
+                    self.is_turn_a_lock = true
                 }
+                (Some(error), _) => return self.note_refusal(error).map(|()| None),
             }
         }
         Err(io::Error::other(format!(
@@ -79,10 +83,33 @@ impl<'a> Invocation<'a> {
         )))
     }
 
+    /// The reply is nil if another invocation has the turn.
+    fn ask_for_turn(&self, client: &mut BlockingClient) -> io::Result<Value> {
+        let lease_ms = TURN_LEASE.as_millis().to_string();
+        let key = self.turn_key.as_bytes();
+        let name = self.name.as_bytes();
+        if self.is_turn_a_lock {
+            return client.call(&[b"LOCK.ACQUIRE", key, name, b"TTL", lease_ms.as_bytes(), b"WITHTTL"]);
+        }
+        let commands: [&[&[u8]]; 3] =
+            [&[b"MULTI"], &[b"SET", key, name, b"NX", b"PX", lease_ms.as_bytes()], &[b"EXEC"]];
+        let replies = client.pipeline(&commands, Instant::now() + REPLY_TIMEOUT)?;
+        // Without the permission for `MULTI`, the `SET` has run alone.
+        Ok(match (&replies[1], &replies[2]) {
+            (_, Value::Array(results)) if !results.is_empty() => results[0].clone(),
+            (Value::SimpleString(_), exec) => exec.clone(),
+            (set, _) => set.clone(),
+        })
+    }
+
     /// A turn that is nearly over is left to expire, because it could be another's by the time of the `DEL`. So is one after an error.
     pub fn end_turn(&self, client: &mut BlockingClient, may_end_until: Option<Instant>) {
         if may_end_until.is_some_and(|until| Instant::now() < until) {
-            let _ = client.call(&[b"DEL", self.turn_key.as_bytes()]);
+            let key = self.turn_key.as_bytes();
+            let _ = match self.is_turn_a_lock {
+                true => client.call(&[b"LOCK.RELEASE", key, self.name.as_bytes()]),
+                false => client.call(&[b"DEL", key]),
+            };
         }
     }
 
@@ -91,7 +118,11 @@ impl<'a> Invocation<'a> {
         let waiters = self.list(client, &[b"LOCK.QUEUE", self.key.as_bytes()])?;
         let holders = self.list(client, &[b"LOCK.HOLDERS", self.key.as_bytes(), b"OWNER", self.owner.as_bytes()])?;
         // A `SET NX` lock has no fence, and is never granted to the owner that has its value.
-        Ok(if holders.iter().any(|holder| map_u64(holder, "fence").is_some() && self.is_rival(holder)) {
+        let hold = holders.iter().find(|holder| map_u64(holder, "fence").is_some());
+        if hold.is_some_and(|hold| client_name(hold).is_none()) {
+            self.refusal.get_or_insert_with(|| "a reply was lost, and no node knows the client of the hold".to_owned());
+        }
+        Ok(if hold.is_some_and(|hold| self.is_rival(hold)) {
             Rival::Holds
         } else if waiters.iter().any(|waiter| self.is_rival(waiter)) {
             Rival::Waits
@@ -104,9 +135,9 @@ impl<'a> Invocation<'a> {
 
     /// The client of a hold is unknown after the node that granted it has died, which is when a reply gets lost.
     fn is_rival(&self, entry: &Value) -> bool {
-        let has_other_name =
-            map_bytes(entry, "client_name").is_some_and(|name| !name.is_empty() && name != self.name.as_bytes());
-        map_bytes(entry, "owner").as_deref() == Some(self.owner.as_bytes()) && (!self.has_asked || has_other_name)
+        let has_other_name = client_name(entry).is_some_and(|name| name != self.name.as_bytes());
+        map_bytes(entry, "owner").as_deref() == Some(self.owner.as_bytes())
+            && (self.unanswered_count == 0 || has_other_name)
     }
 
     fn list(&mut self, client: &mut BlockingClient, command: &[&[u8]]) -> io::Result<Vec<Value>> {
@@ -116,12 +147,16 @@ impl<'a> Invocation<'a> {
         }
     }
 
-    /// Fails unless a permission is lacking, because the request could succeed after an error that has passed.
+    /// Fails unless a permission is lacking or the turn is frozen, because the request could succeed after an error that has passed.
     fn note_refusal(&mut self, error: String) -> io::Result<()> {
-        if !error.contains("NOPERM") {
+        if !error.contains("NOPERM") && !error.starts_with("FROZEN") {
             return Err(io::Error::other(error));
         }
         self.refusal.get_or_insert(error);
         Ok(())
     }
+}
+
+fn client_name(entry: &Value) -> Option<Vec<u8>> {
+    map_bytes(entry, "client_name").filter(|name| !name.is_empty())
 }

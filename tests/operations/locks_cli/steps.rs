@@ -1,6 +1,8 @@
 //! `locks acquire`, `extend` and `release`, which hold a lock between commands.
 
+use lockgate_testkit::deployment::Deployment;
 use lockgate_testkit::relay::{Direction, Flow, Relay};
+use lockgate_testkit::upstream::{Upstream, UpstreamKind};
 use lockgate_testkit::{Fixture, MultiNodeFixture, Reply, eventually, tools};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -104,6 +106,22 @@ fn an_invocation_whose_grant_got_lost_knows_its_own_hold() {
     relay.heal();
     let (code, printed) = finish(bob);
     assert_eq!((code, printed), (0, format!("{}\n", ann.run("LOCK.INFO deploy").field("fence").int())));
+}
+
+#[test]
+fn a_quorum_grants_without_a_rule_and_without_its_first_master() {
+    let mut deployment = Deployment::start(Upstream::start(UpstreamKind::Quorum), 1, "");
+    deployment.await_grants(0);
+    let node = deployment.nodes[0].addr();
+    let acquires_once = |key: &str| {
+        let line = format!("acquire {key} --owner ann -w 30");
+        let (code, printed) = finish(start(node, &line));
+        assert!(code == 0 && !printed.contains("cannot rule out"), "{printed}");
+        assert!(finish(start(node, &line)).1.contains("already holds"));
+    };
+    acquires_once("deploy");
+    deployment.upstream.master_mut().kill();
+    acquires_once("lock:deploy");
 }
 
 #[test]
