@@ -227,7 +227,9 @@ async fn a_grant_that_comes_too_late_serves_a_later_call_under_overload() {
     let last_fence = Arc::new(tokio::sync::Mutex::new(0));
     let mut tasks = JoinSet::new();
     for number in 0..TASKS {
-        let (locks, sender, last_fence) = (locks.clone(), sender.clone(), last_fence.clone());
+        let locks = locks.clone();
+        let sender = sender.clone();
+        let last_fence = last_fence.clone();
         tasks.spawn(async move {
             sleep(PATIENCE / TASKS * number).await;
             while !sender.is_closed() {
