@@ -308,7 +308,10 @@ fn waiters_keep_their_order_when_the_clock_of_the_upstream_is_set_back() {
             acquire(&mut holder, &format!("LOCK.ACQUIRE a w TTL 60000{mode}")).await;
             let mut waiters = Vec::new();
             for (number, node_index) in [0, 0, 1, 0, 1, 1].into_iter().enumerate() {
-                (number == 2).then(|| world.net.set_clocks_back(10_000));
+                if number == 2 {
+                    assert_eq!(run(&mut holder, "LOCK.CANCEL a nobody").await, Reply::Integer(0));
+                    world.net.set_clocks_back(10_000);
+                }
                 waiters.push(connect(&world, node_index));
                 send_blocking(&waiters[number], &format!("LOCK.ACQUIRE a w{number} WAIT 5000{mode}")).await;
             }
