@@ -1,7 +1,7 @@
 //! What today's build does differently from a release on purpose. `CHANGELOG.md` has the upgrade step of each.
 
 /// Each setting whose default has changed, with its earlier default as `config dump` prints it.
-const EARLIER_DEFAULTS: &[(&str, &str)] = &[("links.own_max", "1000"), ("max_ttl", "\"2h\"")];
+const EARLIER_DEFAULTS: &[(&str, &str)] = &[("links.own_max", "1000"), ("max_ttl", "\"2h\""), ("max_wait", "\"10m\"")];
 
 /// Settings without an effect. They still load, but `config dump` leaves them out.
 const UNLISTED_SETTINGS: &[&str] = &["links.retries", "limits.waiting_per_connection"];

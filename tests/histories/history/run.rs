@@ -376,9 +376,9 @@ impl Run {
 fn leftovers(asks: &mut dyn FnMut(&[&str]) -> Reply) -> Vec<String> {
     let keys = asks(&["KEYS", "*"]);
     let mut names: Vec<String> = keys.items().iter().map(Reply::text).collect();
-    // The notes of an interrupted recovery stay until they expire, and so does the roster of a round for slots.
-    let staying =
-        ["fence", "leader", "life", "nodes", "notes", "slots", "slot-notes"].map(|name| format!("lockgate:{name}"));
+    // The notes of an interrupted recovery stay until they expire, and so do the roster of a round for slots and an unused promotion.
+    let staying = ["fence", "leader", "life", "nodes", "notes", "promotions", "slots", "slot-notes"]
+        .map(|name| format!("lockgate:{name}"));
     names.retain(|name| !name.starts_with("data:") && !staying.iter().any(|stays| name.starts_with(stays)));
     names.sort();
     let tells = |name: String| {

@@ -381,6 +381,8 @@ impl World {
                 || self.net.with_server(|server| server.entry(&key).is_some_and(|key| key.expires_at_ms.is_some()));
             let is_excused = is_excused
                 || (key.starts_with(b"lockgate:leases:") && self.plan.faults.can_interrupt_writes() && expires());
+            // The promotion of an owner that has given up waits for its next call.
+            let is_excused = is_excused || (key == lockgate_store::companion::PROMOTIONS_KEY && expires());
             assert!(is_permanent || is_excused, "seed {}: {} is left behind", self.seed, key.escape_ascii());
         }
     }

@@ -64,7 +64,7 @@ impl FastPathCall {
     #[inline]
     pub fn grant_input(&self) -> GrantInput {
         let FastPathCall { started_at: sent_at, queue_id, .. } = *self;
-        let last_deadline = self.deadline.unwrap_or_default();
+        let last_deadline = self.deadline.unwrap_or(sent_at);
         GrantInput { sent_at, attempts_known_until: sent_at, queue_id, last_deadline, ..GrantInput::default() }
     }
 

@@ -1,5 +1,7 @@
 //! Tracks how CANCEL and PROMOTE may have affected pending calls.
 
+use lockgate_store::promotions::PROMOTION_LIFETIME_MS;
+
 use super::{AcquireRequest, Checker, Key, PROPAGATION_US};
 
 impl Checker {
@@ -60,7 +62,9 @@ impl Checker {
         let mut ended_calls = request.keys.iter().flat_map(|key| self.recently_ended_calls(key, self.now_us));
         may_end |= ended_calls.any(|(owner, ended)| owner == request.owner && self.now_us < ended.may_arrive_until_us);
         for update in self.waiter_updates.iter().filter(|update| update.applies_to(request)) {
-            if update.finished_us.is_none_or(|finished_at| self.now_us < finished_at + PROPAGATION_US) {
+            // A promotion is stored for the calls that repeat the wait.
+            let effect_us = if update.level.is_some() { PROMOTION_LIFETIME_MS * 1000 } else { PROPAGATION_US };
+            if update.finished_us.is_none_or(|finished_at| self.now_us < finished_at + effect_us) {
                 update.apply(&mut levels, &mut may_end);
             }
         }
