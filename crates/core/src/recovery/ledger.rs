@@ -164,13 +164,15 @@ impl Ledger {
             return false;
         }
         let known = found.map(|at| self.entries[at].value()).filter(|value| !value.is_empty());
-        let replaces_hold = || {
-            matches!(record.origin, Origin::Write | Origin::WriteToLock(_))
-                && found.is_some_and(|at| self.entries[at].is_lease() && self.entries[at].fence() > 0)
+        let replaces_hold = |entry: &Entry| match record.origin {
+            Origin::Write => entry.is_lease() && entry.fence() > 0,
+            // A later check may have overtaken this record, and ended the hold.
+            Origin::WriteToLock(number) => number <= entry.number && entry.fence() > 0,
+            _ => false,
         };
         match content {
             Ok(value) if Some(value) == known || LockValue::parse(value).is_some() || is_group_marker(value) => false,
-            Ok(_) if replaces_hold() => true,
+            Ok(_) if found.is_some_and(|at| replaces_hold(&self.entries[at])) => true,
             Ok(value) if !is_snapshot(value) => (self.rules.token_form_of)(key).is_some_and(|form| !form.fits(value)),
             // A hash, a sorted set or a long value can be a lock, but counts as data if the key's known value was a string.
             Ok(_) | Err(Unprotected::Size | Unprotected::Type) => {

@@ -121,10 +121,13 @@ fn a_write_that_was_sent_to_a_lock_is_data_if_the_lock_was_removed_before_it_ran
 
 #[test]
 fn a_write_that_replaces_a_native_hold_is_data() {
-    for origin in [Origin::Write, Origin::WriteToLock(5)] {
+    let overtaken = [(8, Origin::Check), (7, Origin::WriteToLock(5))];
+    for records in [&[(7, Origin::Write)][..], &overtaken[1..], &overtaken] {
         let mut node = ledger(&[(5, Take(&hold(5)))]);
-        node.record(&key(), Record { number: 7, position: 0, state: present(b"cached data"), origin }, NOW);
-        assert!(!node.has_lock(&key()), "{origin:?}");
+        for &(number, origin) in records {
+            node.record(&key(), Record { number, position: 0, state: present(b"cached data"), origin }, NOW);
+        }
+        assert!(!node.has_lock(&key()), "{records:?}");
     }
 }
 
