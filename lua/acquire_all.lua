@@ -4,7 +4,7 @@
 -- KEYS: lock 1 … n, queue 1 … n, fence counter
 -- ARGV: fence floor, head of a new value (lib/value.lua), lease in ms, its tail, how far fences run ahead of the upstream's clock in µs,
 --   clock estimate (lib/clock.lua), min_trusted_fence (lib/lock.lua), for each lock 1 if a rule declares the key a lock, for each lock the
---   fence of this node's lease on it or ''
+--   fence of this node's lease on it or '', and one digit for each lock: the lowest level that its freeze allows, or 0
 -- Returns: one of
 --   'granted', then for each lock its fence if it was free, or {value before, value now} if the caller held it
 --   'in the way', number, is provisional     the first lock that another holds, or that is free and has waiters
@@ -32,7 +32,8 @@ for i = 1, count do
   else
     local queues = redis.pcall('EXISTS', KEYS[count + i])
     if type(queues) == 'table' then return queues end
-    if queues == 1 and require('lib.queue').read(KEYS[count + i], nil).rival then return {'in the way', i, 0} end
+    local waiter = queues == 1 and require('lib.queue').read(KEYS[count + i], nil).rival
+    if waiter and require('lib.queue').parse(waiter).level >= ARGV[8 + 2 * count]:sub(i, i) then return {'in the way', i, 0} end
   end
 end
 

@@ -7,7 +7,7 @@ local Group = require('lib.group')
 
 local key, counter, queue = KEYS[1], KEYS[2], KEYS[3]
 local floor, context, head, lease_ms, tail, position, first, second = unpack(ARGV, 1, 8)
-local ahead_us, clock_estimate, frozen, node = context:match('^(%d+)\31(%d*)\31([01])\31([^\31]*)')
+local ahead_us, clock_estimate, min_level, node = context:match('^(%d+)\31(%d*)\31([0-4])\31([^\31]*)')
 local group = Group.open(key, KEYS[4], KEYS[5], node, clock_estimate)
 if group.err then return group end
 if type(group.stored) == 'table' then return group.stored end
@@ -16,7 +16,8 @@ if type(group.stored) == 'table' then return group.stored end
 local wanted = Group.to_hold(head .. '0' .. tail, Group.after(group, lease_ms))
 local own = group.marker and Group.find(group, (wanted or require('lib.value').parse(head .. '0' .. tail)).owner)
 local holders = group.marker or (group.stored and {})
-local is_allowed = Grant.is_allowed(holders, wanted, frozen == '1')
+local is_frozen = min_level ~= '0' and require('lib.value').parse(head .. '0' .. tail).level < min_level
+local is_allowed = Grant.is_allowed(holders, wanted, is_frozen)
 
 -- The uncontended case needs none of the modules for waiters.
 if is_allowed and not own and not first and redis.call('EXISTS', queue) == 0 then

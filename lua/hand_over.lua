@@ -73,7 +73,8 @@ if value then
   end
   -- While this node has a waiter, a claim is left to expire. If it were taken back, a node for which the lock is not frozen would make it
   -- again at once.
-  if lock.is_frozen and (action == 'confirm' or best and (require('lib.value').parse(value) or {}).is_claim) then
+  local claim = lock.min_level ~= '0' and require('lib.value').parse(value)
+  if claim and claim.is_claim and (action == 'confirm' or best) and require('lib.grant').is_frozen(lock, claim.level) then
     local Grant = require('lib.grant')
     Queue.register(lock, best, own)
     return {'held', Grant.FROZEN_VALUE, Grant.FROZEN_LEASE_MS, Queue.call_of(best)}
@@ -95,6 +96,6 @@ end
 if given and not (given.err and value) then return given end
 local deleted = value and redis.pcall('DEL', lock.key)
 if type(deleted) == 'table' then return deleted end
-if not lock.is_frozen then return {'free', ''} end
+if lock.min_level == '0' then return {'free', ''} end
 local Grant = require('lib.grant')
 return value and {'free', Queue.call_of(best)} or {'held', Grant.FROZEN_VALUE, Grant.FROZEN_LEASE_MS, Queue.call_of(best)}

@@ -15,15 +15,18 @@ local function repeat_hold(lock, request, value)
   local Value = require('lib.value')
   local hold = Value.parse(value)
   if not hold or (hold.owner == '' and hold.fence == '0') then return nil end
-  -- A claim is not a hold yet, so taking it is a new grant.
-  if hold.is_claim and not Grant.is_allowed(nil, nil, lock.is_frozen) then return nil end
   local wanted = Value.parse(request.head .. hold.fence .. request.tail)
+  -- A claim is not a hold yet, so taking it is a new grant.
+  if hold.is_claim and Grant.is_frozen(lock, wanted.level) then return nil end
   -- LOCK.ACQUIREALL only needs to know that the owner has this lock. Its last step takes the hold over.
   if wanted.is_provisional and not hold.is_claim then return {'repeat', value, value} end
   -- If this reply is lost, the mark keeps the node from undoing a hold that an earlier call has reported to its client.
   local grantor = wanted.grantor
   local may_be_reported = not hold.is_claim and not hold.is_provisional
-  if may_be_reported and hold.grantor ~= grantor then grantor = Value.mark_repeat(grantor) end
+  if may_be_reported and hold.grantor ~= grantor then
+    if not Caller.may_repeat(request.position) then return nil end
+    grantor = Value.mark_repeat(grantor)
+  end
   local fence = hold.fence
   -- A failover may have brought the hold back after it had ended, and after others were given higher fences.
   if hold.is_claim or (tonumber(fence) < tonumber(lock.min_trusted_fence) and fence ~= lock.current_fence) then

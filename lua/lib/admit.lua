@@ -46,7 +46,8 @@ local function pass_turn(lock, group, queue, best)
   local marker = group.marker
   local is_own = best and not Queue.goes_before(queue.rival, best)
   local request = parse_request(is_own and best or queue.rival)
-  local turn = request and Grant.is_allowed(marker, request, lock.is_frozen) and (is_own and lock.node or queue.rival_node) or ''
+  local may_hold = request and Grant.is_allowed(marker, request, Grant.is_frozen(lock, request.level))
+  local turn = may_hold and (is_own and lock.node or queue.rival_node) or ''
   if turn ~= marker.turn or (turn == lock.node and (group.is_changed or tonumber(marker.turn_end) < group.now_ms)) then
     marker.turn, marker.turn_end, group.is_changed = turn, turn == '' and '0' or Group.after(group, request.claim_ms), true
   end
@@ -55,7 +56,7 @@ end
 
 -- Returns a new hold for `request`, or nil if it must wait. `next_fence()` returns a new fence as text, or nil.
 local function admit(lock, group, request, grantor, next_fence)
-  local fence = Grant.is_allowed(group.marker, request, lock.is_frozen) and next_fence()
+  local fence = Grant.is_allowed(group.marker, request, Grant.is_frozen(lock, request.level)) and next_fence()
   if not fence then return nil end
   local acquired_at = string.format('%.0f', math.floor(lock.sent_us / 1000))
   local value = Value.encode(request.owner, fence, request.level, acquired_at, grantor, request.meta)
@@ -77,8 +78,9 @@ local function admit_waiters(lock, group, queue, waiters, count, previous_fence,
   end
   local newcomer = queue.own
   local best = Queue.best_two(lock, waiters[1], waiters[2], newcomer)
-  for at = 1, lock.is_frozen and 0 or count do
+  for at = 1, count do
     local request = parse_request(best)
+    if request and Grant.is_frozen(lock, request.level) then break end
     if not (request and request.is_known and is_next(queue, best, request.limit)) then break end
     local grantor = Value.encode_grantor(lock.node, request.call, false, request.limit, request.permits)
     local hold = Group.find(group, request.owner) or admit(lock, group, request, grantor, next_fence)
@@ -107,7 +109,9 @@ local function hand_over(lock, group, waiters, count, previous_fence, holds)
   Queue.register(lock, best, queue.own)
   pass_turn(lock, group, queue, best)
   local reply = {'group', group.stored, group.marker.last_end - group.now_ms, Queue.call_of(best)}
-  if lock.is_frozen then reply[2], reply[3] = Grant.FROZEN_VALUE, Grant.FROZEN_LEASE_MS end
+  if lock.min_level ~= '0' and Grant.is_frozen(lock, best and Queue.parse(best).level) then
+    reply[2], reply[3] = Grant.FROZEN_VALUE, Grant.FROZEN_LEASE_MS
+  end
   for _, hold in ipairs(holds) do
     table.insert(reply, hold.value)
     table.insert(reply, hold.ends - group.now_ms)

@@ -10,17 +10,27 @@ local function rank(lock, caller, arrival_us)
   caller.arrival_us, caller.waiter = arrival_us, caller.tier .. digits .. caller.rank_end .. '\31' .. lock.sent_us .. caller.waiting
 end
 
--- `position` has these fields, separated by 0x1F: the arrival in Unix µs ('' for now), 1 if a rule declares the key a lock, the first
--- digit of the rank, the head start in µs, and the last digits of the rank. If the caller waits, a waiter's fields from claim_ms on follow.
+-- `position` has these fields, separated by 0x1F: the arrival in Unix µs ('' for now), flags, the first digit of the rank, the head start
+-- in µs, and the last digits of the rank. If the caller waits, a waiter's fields from claim_ms on follow. The flags are the sum of 1 if a
+-- rule declares the key a lock, and 2 if the caller must not repeat a hold of its owner.
 local function parse(lock, position)
-  local arrival_us, rule_key, tier, head_start_us, rank_end, waiting = position:match('^(%d*)\31([01])\31(%d)\31(%d+)\31(%d+)(.*)$')
+  local arrival_us, flags, tier, head_start_us, rank_end, waiting = position:match('^(%d*)\31([0-3])\31(%d)\31(%d+)\31(%d+)(.*)$')
   local now_us, time = Clock.read(lock.clock_estimate)
   local caller = {
     tier = tier, head_start_us = head_start_us, rank_end = rank_end, waiting = waiting, is_waiting = waiting ~= '',
-    arrives_now = arrival_us == '', is_rule_key = rule_key == '1', time = time,
+    arrives_now = arrival_us == '', is_rule_key = flags == '1' or flags == '3', time = time,
   }
   rank(lock, caller, caller.arrives_now and now_us or arrival_us)
   return caller
+end
+
+local function may_repeat(position)
+  return not position:find('^%d*\31[23]')
+end
+
+-- The last digits of a rank begin with the number of levels below critical.
+local function is_frozen(lock, caller)
+  return lock.min_level ~= '0' and require('lib.grant').is_frozen(lock, tostring(3 - caller.rank_end:sub(1, 1)))
 end
 
 -- Lets a new caller arrive after the waiters in `queue`, although the clock has been set back.
@@ -67,7 +77,7 @@ end
 -- Gives a free lock to the caller, or else to the waiter that ranks before it. `first` and `second` are this node's offered waiters.
 -- `take(queue, best_waiter)` writes the caller's hold in `mode` (lib/grant.lua), and returns its fence (lib/fence.lua) or the upstream's error.
 local function ask_free(lock, caller, mode, first, second, take)
-  if not require('lib.grant').is_allowed(nil, mode, lock.is_frozen) then return refuse_frozen(lock, caller) end
+  if not require('lib.grant').is_allowed(nil, mode, is_frozen(lock, caller)) then return refuse_frozen(lock, caller) end
   local queue = Queue.read(lock.queue, lock.node)
   arrive(lock, caller, queue)
   first, second = Queue.best_two(lock, first, second, queue.own)
@@ -79,10 +89,15 @@ local function ask_free(lock, caller, mode, first, second, take)
   end
   if caller.is_waiting then first, second = Queue.insert(first, second, caller.waiter) end
   local reply = require('lib.hand_over').to_best_waiter(lock, queue, first, second)
+  -- A waiter that the freeze holds back is ahead only until the caller's node has ranked the caller anew.
+  if not reply then return refuse_frozen(lock, caller) end
   if reply.err then return reply end
   if caller.is_waiting then keep_arrival(lock, caller, queue.own, reply[4]) end
   reply[5], reply[6] = caller.time[1], caller.time[2]
   return reply
 end
 
-return {parse = parse, arrive = arrive, refuse = refuse, refuse_frozen = refuse_frozen, ask_free = ask_free}
+return {
+  parse = parse, may_repeat = may_repeat, is_frozen = is_frozen, arrive = arrive, refuse = refuse, refuse_frozen = refuse_frozen,
+  ask_free = ask_free,
+}

@@ -30,12 +30,15 @@ end
 --   'claimed', value, call ('' for a waiter of another node), registered call
 local function to_best_waiter(lock, queue, first, second, previous_fence)
   first, second = Queue.best_two(lock, first, second, queue.own)
-  if not (first or queue.rival) or not Grant.is_allowed(nil, nil, lock.is_frozen) then
+  local is_own = Queue.beats_rival(queue, first, lock.node)
+  local best = is_own and first or queue.rival
+  -- The waiters that a freeze allows rank before the others.
+  if not best or (lock.min_level ~= '0' and Grant.is_frozen(lock, Queue.parse(best).level)) then
     Queue.register(lock, first, queue.own)
     return nil
   end
   local reply, remaining
-  if Queue.beats_rival(queue, first, lock.node) then
+  if is_own then
     reply, remaining = give(lock, first, lock.node, previous_fence), second
   else
     reply, remaining = give(lock, queue.rival, queue.rival_node, previous_fence), first

@@ -70,7 +70,7 @@ local function ask_group(lock, group, request, caller, first, second)
     return {'granted', fence.number, Queue.call_of(best)}
   end
   Admit.pass_turn(lock, group, queue, caller.is_waiting and Queue.goes_before(caller.waiter, best) and caller.waiter or best)
-  return lock.is_frozen and Caller.refuse_frozen(lock, caller) or Caller.refuse(lock, caller, group.stored)
+  return Caller.is_frozen(lock, caller) and Caller.refuse_frozen(lock, caller) or Caller.refuse(lock, caller, group.stored)
 end
 
 -- `request` is that of lib/acquire.lua. It also has `wanted`, the requested hold (nil if it is exclusive), `own`, the owner's hold in the

@@ -3,7 +3,7 @@
 -- `floor` is the lowest fence that may be issued. `context` has these fields, separated by 0x1F:
 --   ahead_us            how far fences run ahead of the upstream's clock, which grows with each failover
 --   clock_estimate      see lib/clock.lua
---   is_frozen           1 if nothing new may be granted
+--   min_level           the lowest priority level that may get a new hold: 0 unless the lock is frozen, and 4 if none may
 --   node                the calling node
 --   sent_us             when the node sent the script, by its clock
 --   queue_ttl_ms        how long the queue must last, if the script registers a waiter
@@ -13,11 +13,11 @@
 --   current_fence       a lower fence whose hold the node has granted and not seen end, or ''
 -- A batch may add `oom_error`, the error with which every write that needs memory must then fail.
 local function open(key, counter, queue, floor, context)
-  local ahead_us, clock_estimate, frozen, node, sent_us, queue_ttl_ms, known_until_us, stale_call, min_trusted_fence, current_fence =
-    context:match('^(%d+)\31(%d*)\31([01])\31([^\31]*)\31(%d+)\31(%d+)\31(%d+)\31([^\31]*)\31(%d+)\31(%d*)$')
+  local ahead_us, clock_estimate, min_level, node, sent_us, queue_ttl_ms, known_until_us, stale_call, min_trusted_fence, current_fence =
+    context:match('^(%d+)\31(%d*)\31([0-4])\31([^\31]*)\31(%d+)\31(%d+)\31(%d+)\31([^\31]*)\31(%d+)\31(%d*)$')
   return {
     key = key, counter = counter, queue = queue, floor = floor, ahead_us = ahead_us, clock_estimate = clock_estimate,
-    is_frozen = frozen == '1', node = node, sent_us = sent_us, queue_ttl_ms = queue_ttl_ms, known_until_us = known_until_us,
+    min_level = min_level, node = node, sent_us = sent_us, queue_ttl_ms = queue_ttl_ms, known_until_us = known_until_us,
     stale_call = stale_call, min_trusted_fence = min_trusted_fence, current_fence = current_fence,
   }
 end

@@ -19,6 +19,7 @@ pub(super) struct FreezeParams {
     #[serde(default)]
     reason: String,
     ttl: Option<String>,
+    allow: Option<String>,
 }
 
 pub(super) async fn list(State(admin): State<SharedState>, Query(query): Query<FreezeParams>) -> ApiResult {
@@ -31,6 +32,7 @@ pub(super) async fn freeze(State(admin): State<SharedState>, Query(query): Query
     let ttl_ms = ttl.map(|ttl| ttl.as_millis().to_string());
     let mut args = vec![b"LOCK.FREEZE", query.pattern.as_bytes(), query.reason.as_bytes()];
     args.extend(ttl_ms.iter().flat_map(|ms| [b"TTL", ms.as_bytes()]));
+    args.extend(query.allow.iter().flat_map(|level| [b"ALLOW", level.as_bytes()]));
     admin.run_lock_command(query.db, &args).await.map(|_| Json(json!({ "frozen": true })))
 }
 

@@ -402,6 +402,23 @@ fn a_node_with_another_format_is_logged_and_the_others_keep_their_order() {
 }
 
 #[test]
+fn versions_and_allowed_levels_are_refused_until_an_older_node_is_gone() {
+    let server = RedisServer::start();
+    let a = lockgate(&server, "a");
+    let mut old = FakeNode::new(&server, "old", 5);
+    let lines = ["LOCK.ACQUIRE env ann SUPERSEDE 7", "LOCK.FREEZE other incident ALLOW critical"];
+    for (line, option) in lines.into_iter().zip(["SUPERSEDE", "ALLOW"]) {
+        let refusal = format!("ERR {option} needs a newer Lockgate on node 'old'; upgrade or stop that node first");
+        eventually(line, || {
+            old.send_heartbeat();
+            (a.wire().run(line) == Reply::Error(refusal.clone())).then_some(())
+        });
+    }
+    await_names(&a, &["a"]);
+    assert!(lines.iter().all(|line| !a.wire().run(line).is_error("")));
+}
+
+#[test]
 fn nonsense_on_the_nodes_channels_changes_nothing() {
     let server = RedisServer::start();
     let a = lockgate(&server, "a");

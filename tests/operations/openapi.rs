@@ -84,8 +84,9 @@ fn ask_about_terraform(ask: &mut impl Ask) {
 }
 
 fn ask_about_freezes(ask: &mut impl Ask) {
-    ask("POST", "/api/freezes", "?match=orders:*&reason=audit&ttl=1h", "", 200);
+    ask("POST", "/api/freezes", "?match=orders:*&reason=audit&ttl=1h&allow=critical", "", 200);
     ask("POST", "/api/freezes", "?match=orders:*", "", 400);
+    ask("POST", "/api/freezes", "?match=orders:*&reason=audit&allow=urgent", "", 400);
     ask("GET", "/api/freezes", "", "", 200);
     ask("GET", "/api/locks/{key}", "", "", 200);
     ask("DELETE", "/api/freezes", "?match=orders:*", "", 200);

@@ -232,6 +232,7 @@ fn lists_and_keys_include_lock_commands(kind: ServerKind) {
         assert_eq!(keys, Reply::Array(vec![Reply::bulk("K")]));
         for (line, expected) in [
             ("LOCK.ACQUIREALL 2 a b o WAIT 5", &["a", "b"][..]),
+            ("LOCK.ACQUIREANY 2 a b o WAIT 5", &["a", "b"][..]),
             ("LOCK.RELEASEALL 1 a o", &["a"]),
             ("LOCK.GUARD K 7 MSET a 1 b 2", &["K", "a", "b"]),
             ("LOCK.GUARD K 7 DBSIZE", &["K"]),

@@ -13,10 +13,12 @@ const APPLICATION: (&str, &str) = ("app", "~* &* +@all -@admin");
 const ADMINISTRATOR: (&str, &str) = ("admin", "~* &* +@all");
 
 /// `FENCE` stands for the holder's.
-const KEY_COMMANDS: [&str; 18] = [
+const KEY_COMMANDS: [&str; 20] = [
     "LOCK.ACQUIRE pay:2 me",
     "LOCK.PRIORITY pay:2 me high",
     "LOCK.ACQUIREALL 1 pay:2 me",
+    "LOCK.ACQUIREANY 1 pay:2 me",
+    "LOCK.ACQUIRE pay:2 me SUPERSEDE 1",
     "LOCK.RELEASE pay:1 holder",
     "LOCK.RELEASEALL 1 pay:1 holder",
     "LOCK.EXTEND pay:1 holder 1",

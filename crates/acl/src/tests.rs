@@ -62,6 +62,7 @@ fn the_example_roles_allow_exactly_what_they_list() {
         ("app", "LOCK.ACQUIRE app:1 ann WAIT 5", "ok"),
         ("app", "LOCK.ACQUIRE other:1 ann", "Key other:1"),
         ("app", "LOCK.ACQUIREALL 2 locks:a other:b ann", "Key other:b"),
+        ("app", "LOCK.ACQUIREANY 2 locks:a other:b ann", "Key other:b"),
         ("app", "LOCK.FORCE locks:a", "Command LOCK.FORCE"),
         ("app", "LOCK.GRAPH", "Command LOCK.GRAPH"),
         ("app", "KEYS *", "Command KEYS"),

@@ -29,6 +29,8 @@ pub struct AcquireAttempt {
     pub priority: PriorityLevel,
     /// Determines the caller's rank among the waiters if it has to wait.
     pub rank_input: RankInput,
+    /// If not, a hold that another call of the owner may have reported stays as it is, and the attempt is refused.
+    pub may_repeat: bool,
 }
 
 impl AcquireAttempt {

@@ -199,6 +199,7 @@ impl Inspection {
             holders,
             reader,
             releaser: &locks.calls.releaser,
+            versions: &locks.queues.versions,
         }
     }
 }

@@ -14,6 +14,7 @@ use lockgate_locks::context::RequestContext;
 use lockgate_locks::events::{EndCause, Ended, HoldChange};
 use lockgate_locks::holds::Holds;
 use lockgate_locks::value::parse_fence;
+use lockgate_locks::versions::Versions;
 use lockgate_node::Node;
 use lockgate_node::error::LockError;
 use lockgate_node::hold_id::token_hold_key;
@@ -52,6 +53,7 @@ pub struct Force<'a> {
     pub holders: &'a HolderLookup,
     pub reader: &'a LockReader,
     pub releaser: &'a Arc<Releaser>,
+    pub versions: &'a Versions,
 }
 
 impl Force<'_> {
@@ -63,12 +65,18 @@ impl Force<'_> {
             return Ok(reply);
         }
         let sent_at = self.node.clock.now();
-        let (outcome, taken) = match &condition {
-            None => end_hold(self.releaser, ctx, key.clone(), None).await?,
+        let forced_value = match &condition {
+            None => None,
             Some(condition) => match self.find_hold(&ctx.client_link, &key, condition).await? {
-                Some(value) => force_hold(self.releaser, ctx, key.clone(), value).await?,
                 None => return Ok(LockReply::Integer(0)),
+                value => value,
             },
+        };
+        // This comes first, so that it leaves the version of the waiter that gets the lock.
+        self.versions.forget(ctx, &key).await?;
+        let (outcome, taken) = match forced_value {
+            None => end_hold(self.releaser, ctx, key.clone(), None).await?,
+            Some(value) => force_hold(self.releaser, ctx, key.clone(), value).await?,
         };
         if outcome == HolderOutcome::Applied && self.fair.table().has_keys() {
             record_key_size(self.fair, &key, KeySize::ABSENT, sent_at);

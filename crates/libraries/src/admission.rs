@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{LockKey, PriorityLevel};
 use lockgate_locks::freeze::{ensure_not_frozen, ensure_not_frozen_by_name};
 use lockgate_node::Node;
 use lockgate_node::error::LockError;
@@ -56,22 +56,29 @@ pub struct LibraryAttempt<'a> {
     pub store: &'a Store,
     pub key: &'a LockKey,
     pub stops: Stops,
+    pub priority: PriorityLevel,
 }
 
-impl LibraryAttempt<'_> {
+impl<'a> LibraryAttempt<'a> {
+    /// An attempt of the default priority, which is that of every script.
+    #[inline]
+    pub fn new(store: &'a Store, key: &'a LockKey, stops: Stops) -> Self {
+        LibraryAttempt { store, key, stops, priority: PriorityLevel::default() }
+    }
+
     /// If not, the attempt runs without [`Self::admit`].
     #[inline]
     pub fn may_be_stopped(&self) -> bool {
-        (self.stops != Stops::Guard && self.store.freezes().is_frozen(self.key))
+        (self.stops != Stops::Guard && self.store.freezes().holds_back(self.key, self.priority))
             || (self.stops != Stops::NamedFreeze && self.store.leases().may_guard_library_lock(self.key))
     }
 
     /// Fails with the freeze or the guard that is in force.
     #[inline]
     pub fn ensure_not_stopped(&self) -> Result<(), LockError> {
-        let LibraryAttempt { store, key, stops } = *self;
+        let LibraryAttempt { store, key, stops, priority } = *self;
         match stops {
-            Stops::All => ensure_not_frozen(store, key)?,
+            Stops::All => ensure_not_frozen(store, key, priority)?,
             Stops::Guard => {}
             Stops::NamedFreeze => return ensure_not_frozen_by_name(store, key),
         }

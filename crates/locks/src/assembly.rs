@@ -21,6 +21,7 @@ use crate::holds::{Deletions, Holds, KeepaliveRegistry};
 use crate::promotions::Promotions;
 use crate::queue_driver::{PeerNotices, QueueDriver};
 use crate::renewal::Renewals;
+use crate::versions::Versions;
 use crate::wait_queues::{InheritedQueuePositions, WaitQueues};
 
 /// It is no longer than the sleeps of pollers, so the next node knows of an attempt before its retry.
@@ -151,8 +152,8 @@ pub struct Tables {
 
 impl Tables {
     fn new(node: &Arc<Node>, stream: EventStream) -> Self {
-        let Node { clock, settings, events, .. } = &**node;
-        let wait_queues = Arc::new(WaitQueues::new(settings.clone()));
+        let Node { clock, settings, events, store, .. } = &**node;
+        let wait_queues = Arc::new(WaitQueues::new(settings.clone()).with_freezes(store.freezes().clone()));
         wait_queues
             .set_waiting_allowed(settings.lock_keys.read(LockKeyRules::allows_waiting), MonotonicTime::default());
         let keepalives = Arc::new(KeepaliveRegistry::new(node.master_confirmation.clone(), settings.required_replicas));
@@ -177,6 +178,7 @@ pub struct Queues {
     pub deadlocks: Arc<DeadlockDetector>,
     pub queue_driver: Arc<QueueDriver>,
     pub promotions: Arc<Promotions>,
+    pub versions: Arc<Versions>,
 }
 
 impl Queues {
@@ -209,7 +211,8 @@ impl Queues {
             queue_driver: queue_driver.clone(),
         });
         let promotions = Arc::new(Promotions::new(queue_driver.clone()));
-        Queues { confirmation, renewals, deadlocks, queue_driver, promotions }
+        let versions = Arc::new(Versions::new(node.clone(), wait_queues.clone()));
+        Queues { confirmation, renewals, deadlocks, queue_driver, promotions, versions }
     }
 }
 
@@ -227,7 +230,7 @@ pub struct Calls {
 impl Calls {
     fn new(node: &Arc<Node>, tables: &Tables, queues: &Queues) -> Self {
         let Tables { stream, wait_queues, call_ids, keepalives, holds, .. } = tables;
-        let Queues { confirmation, renewals, deadlocks, queue_driver, promotions } = queues;
+        let Queues { confirmation, renewals, deadlocks, queue_driver, promotions, versions } = queues;
         let admission = Arc::new(Admission {
             node: node.clone(),
             keepalives: keepalives.clone(),
@@ -265,6 +268,7 @@ impl Calls {
             wait_queues: wait_queues.clone(),
             queue_driver: queue_driver.clone(),
             promotions: promotions.clone(),
+            versions: versions.clone(),
             deadlocks: deadlocks.clone(),
             holds: holds.clone(),
             keepalives: keepalives.clone(),

@@ -21,6 +21,7 @@ pub mod promotions;
 pub mod queue_driver;
 pub mod renewal;
 pub mod value;
+pub mod versions;
 pub mod wait_queues;
 
 pub use assembly::{Locks, Tables};

@@ -74,6 +74,10 @@ pub enum LockError {
     InUse(LockKey),
     #[error("FROZEN {reason} (frozen by {user})")]
     Frozen { reason: String, user: String },
+    #[error("SUPERSEDED version {highest} has asked for '{key}', and this call has version {version}")]
+    Superseded { key: LockKey, version: u64, highest: u64 },
+    #[error("ERR {option} needs a newer Lockgate on node '{node}'; upgrade or stop that node first")]
+    NeedsNewerNode { option: &'static str, node: Arc<str> },
     #[error("ERR there are already {0} freezes; thaw some, or use a wider pattern")]
     TooManyFreezes(usize),
     #[error(

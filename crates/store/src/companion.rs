@@ -20,6 +20,9 @@ pub const QUEUE_KEY_PREFIX: &[u8] = b"lockgate:q:";
 const HOLDS_KEY_PREFIX: &[u8] = b"lockgate:h:";
 const GUARD_KEY_PREFIX: &[u8] = b"lockgate:g:";
 
+/// The prefix of the highest version that has asked for a lock with `SUPERSEDE`.
+const VERSION_KEY_PREFIX: &[u8] = b"lockgate:v:";
+
 /// The key of the lease that makes one Lockgate node the leader. It is in the database that the upstream URL selects.
 pub const LEADER_LEASE_KEY: &[u8] = b"lockgate:leader";
 
@@ -121,6 +124,10 @@ impl KeyLayout {
     /// waiters.
     pub fn queue_key(self, key: &LockKey) -> Vec<u8> {
         self.key_beside(QUEUE_KEY_PREFIX, key)
+    }
+
+    pub fn version_key(self, key: &LockKey) -> Vec<u8> {
+        self.key_beside(VERSION_KEY_PREFIX, key)
     }
 
     pub fn holds_key(self, key: &LockKey) -> Vec<u8> {

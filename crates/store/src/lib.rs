@@ -32,6 +32,7 @@ mod store;
 mod transition;
 pub mod unlisted;
 mod upstream_clock;
+pub mod versions;
 
 pub use change_hints::ChangeHints;
 pub use companion::KeyLayout;

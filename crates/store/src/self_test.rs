@@ -136,6 +136,7 @@ fn attempt(number: u64, owner: &[u8], mode: LockMode, now_us: u64) -> AcquireAtt
     let call = CallId(number);
     let owner = OwnerId::new(owner).expect("a valid owner");
     AcquireAttempt {
+        may_repeat: true,
         call,
         value_spec: ValueSpec::Lock { owner, lease_ms: TEST_LEASE_MS, meta: Arc::default(), mode },
         priority: PriorityLevel::Normal,

@@ -29,6 +29,7 @@ use crate::scripted::encode::ScriptEncoder;
 use crate::scripted::runner::{Access, ScriptRunner, abandoned_error};
 use crate::scripted::store::ScriptedStore;
 use crate::transition::*;
+use crate::versions::VersionStore;
 use lockgate_core::domain::{Fence, LockKey, SetNxExpiry, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::{CandidateWaiter, HandOverTask, KeyMask, LocalGrantee};
@@ -129,12 +130,16 @@ impl Store {
     }
 
     #[inline]
-    pub fn freezes(&self) -> &Freezes {
+    pub fn freezes(&self) -> &Arc<Freezes> {
         &self.script_runner.freezes
     }
 
     pub fn freeze_store(&self) -> FreezeStore<'_> {
         FreezeStore(&self.script_runner)
+    }
+
+    pub fn version_store(&self) -> VersionStore<'_> {
+        VersionStore { runner: &self.script_runner, layout: self.key_layout() }
     }
 
     pub(crate) fn script_runner(&self) -> &ScriptRunner {

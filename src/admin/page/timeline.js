@@ -5,7 +5,7 @@ import { clientShown, clockTime, h, shown, time } from './dom.js';
 export const EVENTS_SHOWN = 50;
 
 /** Events whose `ms` is the time spent in the queue. */
-const WAIT_EVENTS = new Set(['acquired', 'timeout', 'cancelled']);
+const WAIT_EVENTS = new Set(['acquired', 'timeout', 'cancelled', 'superseded']);
 /** Events whose `ms` is the time since the lease ended. For the others it is the time held. */
 const LATE_EVENTS = new Set(['overrun', 'overlap']);
 

@@ -18,7 +18,7 @@ cases! {
 }
 
 /// One valid call of each lock command.
-const ONE_CALL_PER_COMMAND: [&str; 37] = [
+const ONE_CALL_PER_COMMAND: [&str; 38] = [
     "LOCK.ACQUIRE k ann",
     "LOCK.PRIORITY k ann high",
     "LOCK.RELEASE k ann",
@@ -43,6 +43,7 @@ const ONE_CALL_PER_COMMAND: [&str; 37] = [
     "LOCK.FREEZES",
     "LOCK.FORCE k",
     "LOCK.ACQUIREALL 1 k ann",
+    "LOCK.ACQUIREANY 1 k ann",
     "LOCK.RELEASEALL 1 k ann",
     "LOCK.SLOWLOG LEN",
     "LOCK.STATS",
@@ -97,7 +98,7 @@ fn every_command_refuses_a_wrong_number_of_arguments_and_lockgates_own_keys(fixt
 
 fn wrong_lists_of_keys_are_refused(fixture: &Fixture) {
     let mut client = fixture.client();
-    for name in ["LOCK.ACQUIREALL", "LOCK.RELEASEALL"] {
+    for name in ["LOCK.ACQUIREALL", "LOCK.ACQUIREANY", "LOCK.RELEASEALL"] {
         for (rest, error) in [
             ("0 a ann", "ERR numkeys should be greater than 0"),
             ("-1 a ann", "ERR numkeys should be greater than 0"),

@@ -5,6 +5,7 @@ mod async_calls;
 mod bad_input;
 mod contention;
 mod deadlocks;
+mod deploy_queues;
 mod detection;
 mod fair;
 mod freezes;
@@ -48,6 +49,7 @@ const TOPICS: &[&[Case]] = &[
     bad_input::CASES,
     contention::CASES,
     deadlocks::CASES,
+    deploy_queues::CASES,
     freezes::CASES,
     guard::CASES,
     inspection::CASES,

@@ -81,6 +81,10 @@ pub fn priority_rank_parts(level: PriorityLevel, promote_after_us: u64) -> Prior
     PriorityRankParts { tier, head_start_us: bonus_us.unsigned_abs(), levels_below_critical }
 }
 
+/// The `promote_after_us` of a call that a freeze allows, about three years. Such a call thus ranks before all that the freeze holds back,
+/// however long they have waited, and their ranks need not change.
+pub const ALLOWED_PROMOTE_AFTER_US: u64 = 100_000_000_000_000;
+
 /// The number of digits that the call ID takes up in [`WaiterRank::encode`].
 pub const CALL_ID_DIGITS: usize = 20;
 

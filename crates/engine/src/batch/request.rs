@@ -33,7 +33,7 @@ impl Request {
     }
 
     pub fn is_async(&self) -> bool {
-        matches!(self, Request::Lock(_, LockCommand::Acquire(args)) if args.is_async)
+        matches!(self, Request::Lock(_, command) if command.is_async())
     }
 
     /// Whether the call reads its key before it may write, so that later commands must not be sent yet.

@@ -32,6 +32,7 @@ enum Task {
     SetLocks,
     Freezes,
     Promotions,
+    Versions,
     Pollers,
     Recovery,
     LeaseChecks,
@@ -46,7 +47,7 @@ enum Task {
 }
 
 /// The tasks other than the watch link, with the names that they have in the log.
-const TASKS: [(Task, &str); 24] = [
+const TASKS: [(Task, &str); 25] = [
     (Task::Detection, "detection"),
     (Task::Adoption, "adoption"),
     (Task::DetectionByWaiters, "detection by waiters"),
@@ -60,6 +61,7 @@ const TASKS: [(Task, &str); 24] = [
     (Task::SetLocks, "set locks"),
     (Task::Freezes, "freezes"),
     (Task::Promotions, "promotions"),
+    (Task::Versions, "versions"),
     (Task::Pollers, "pollers"),
     (Task::Recovery, "recovery"),
     (Task::LeaseChecks, "lease checks"),
@@ -126,6 +128,7 @@ impl LockService {
                         .await
                 }
                 Task::Promotions => self.locks.queues.promotions.follow(router).await,
+                Task::Versions => self.locks.queues.versions.follow(router).await,
                 Task::Pollers => self.libraries.fair.sweep().await,
                 Task::Recovery => lockgate_recovery::follow_masters(&self.recovery, router).await,
                 Task::LeaseChecks => {

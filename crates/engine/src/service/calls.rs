@@ -13,6 +13,7 @@ use lockgate_libraries::forwarded::WriteObserver;
 use lockgate_libraries::set_nx::{self, SetNxCall};
 use lockgate_locks::call::acquire::AcquireCall;
 use lockgate_locks::call::acquire_all::acquire_all;
+use lockgate_locks::call::acquire_any::acquire_any;
 use lockgate_locks::call::{AsyncCalls, CallStage, Requester, Submitter, release};
 use lockgate_locks::confirmation::GuardedWrite;
 use lockgate_locks::context::RequestContext;
@@ -99,6 +100,11 @@ impl LockService {
                 if args.is_async =>
             {
                 Box::pin(calls.acquire(ctx, key, args, stage, || requester.is_connected()).map(LockAnswer::from))
+            }
+            (PendingCall { request: Request::Lock(_, LockCommand::AcquireAny(args)), stage }, Some(calls))
+                if args.acquire.is_async =>
+            {
+                Box::pin(calls.acquire_any(ctx, args, stage, || requester.is_connected()).map(LockAnswer::from))
             }
             (call, _) => self.pending_call_future(ctx, call, requester),
         }
@@ -227,6 +233,10 @@ impl LockService {
                 let may_wait = args.wait_ms > 0;
                 let mut call = Box::pin(acquire_all(&locks.calls.acquirer, ctx, args, requester));
                 locks.calls.admission.run_while_upstream_compatible(may_wait, call.as_mut()).await
+            }
+            LockCommand::AcquireAny(args) => {
+                let mut call = Box::pin(acquire_any(&locks.calls.acquirer, ctx, &args, requester));
+                locks.calls.admission.run_while_upstream_compatible(args.acquire.wait_ms > 0, call.as_mut()).await
             }
             LockCommand::ReleaseAll { keys, owner } => {
                 Box::pin(release::release_all(&locks.calls.releaser, ctx, keys.into_iter().map(at).collect(), owner))

@@ -76,6 +76,9 @@ impl LockService {
             R::PromoteWaiter { key, owner, level } => origin.respond::<query::PromoteWaiter>(
                 waiters.promote_local_waiter(&key, &owner, level, || origin.router.service_caller(key.db)),
             ),
+            R::Supersede { key, version } => {
+                origin.respond::<query::Supersede>(locks.queues.versions.end_lower_waits(&key, version))
+            }
 
             R::BlockingWaits { holds } => {
                 origin.respond::<query::BlockingWaits>(deadlocks.waits_blocking_holds(&holds))

@@ -29,8 +29,8 @@ fn audit_event(db: Db, command: LockCommand, reply: &LockReply) -> Option<AuditE
         (LockCommand::Cancel { key, owner }, LockReply::Integer(1)) => {
             AuditEvent::Cancelled { key: at(key), owner: owner.as_bytes().to_vec() }
         }
-        (LockCommand::Freeze(FreezeArgs { pattern, reason, ttl_ms }), _) => {
-            AuditEvent::Frozen { db, pattern, reason, ttl_ms }
+        (LockCommand::Freeze(FreezeArgs { pattern, reason, ttl_ms, allowed_level }), _) => {
+            AuditEvent::Frozen { db, pattern, reason, ttl_ms, allowed_level }
         }
         (LockCommand::Thaw { pattern }, LockReply::Integer(1)) => AuditEvent::Thawed { db, pattern },
         (LockCommand::Forget { family }, LockReply::Integer(1)) => AuditEvent::Forgotten { db, family },

@@ -66,7 +66,11 @@ pub fn log_lock_event(
             tracing::debug!(%key, db = key.db, %owner, priority = level.name(), "a call is waiting for a lock");
         }
         LockEventKind::Ended { outcome, elapsed_us, may_wait: true, .. } if *outcome != LockCallOutcome::Granted => {
-            let why = if *outcome == LockCallOutcome::TimedOut { "timed out" } else { "cancelled" };
+            let why = match outcome {
+                LockCallOutcome::TimedOut => "timed out",
+                LockCallOutcome::Superseded => "superseded",
+                _ => "cancelled",
+            };
             tracing::debug!(%key, db = key.db, %owner, waited_ms = elapsed_us / 1000, why, "a wait ended without the lock");
         }
         _ => {}

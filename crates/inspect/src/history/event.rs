@@ -25,11 +25,12 @@ pub enum HistoryKind {
     Overrun,
     /// An overrun during which another owner had the lock.
     Overlap,
+    Superseded,
 }
 
 impl HistoryKind {
     /// Indexed by discriminant.
-    pub const ALL: [(HistoryKind, &'static str); 11] = [
+    pub const ALL: [(HistoryKind, &'static str); 12] = [
         (HistoryKind::Acquired, "acquired"),
         (HistoryKind::Released, "released"),
         (HistoryKind::Forced, "forced"),
@@ -41,6 +42,7 @@ impl HistoryKind {
         (HistoryKind::Deadlock, "deadlock"),
         (HistoryKind::Overrun, "overrun"),
         (HistoryKind::Overlap, "overlap"),
+        (HistoryKind::Superseded, "superseded"),
     ];
 
     pub fn ends_hold(self) -> bool {
@@ -85,6 +87,7 @@ impl<'a> HistoryEvent<'a> {
         let kind = match wait.outcome {
             LockCallOutcome::TimedOut => HistoryKind::Timeout,
             LockCallOutcome::Cancelled => HistoryKind::Cancelled,
+            LockCallOutcome::Superseded => HistoryKind::Superseded,
             _ => return None,
         };
         Some(HistoryEvent {

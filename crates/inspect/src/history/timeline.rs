@@ -148,7 +148,11 @@ pub fn find_overrun<'a>(timeline: &'a [HistoryEntry], owner: &[u8]) -> Option<Ov
         entry.owner == owner
             && !matches!(
                 entry.kind,
-                HistoryKind::Timeout | HistoryKind::Cancelled | HistoryKind::Deadlock | HistoryKind::Lost
+                HistoryKind::Timeout
+                    | HistoryKind::Cancelled
+                    | HistoryKind::Superseded
+                    | HistoryKind::Deadlock
+                    | HistoryKind::Lost
             )
     };
     let at = timeline.iter().position(is_about_hold)?;

@@ -74,6 +74,7 @@ impl FreezeListing<'_> {
                 ("ttl", left_ms.map_or(LockReply::Integer(-1), integer)),
                 ("waiters", integer(waiters)),
                 ("queues", own_queues),
+                ("allow", freeze.allowed_level.map_or(LockReply::Nil, |level| bulk(level.name()))),
             ])
         };
         Ok(array(active.into_iter().enumerate().filter(is_shown).map(describe)))

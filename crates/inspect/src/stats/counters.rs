@@ -175,6 +175,7 @@ impl LockCounters {
 
     /// Counts the outcome of a lock request. `role` is the requesting user, or `None` if the client disconnected before the reply.
     pub fn record_outcome(&mut self, rule: Option<&str>, role: Option<&[u8]>, end: LockCallOutcome, took_us: u64) {
+        let end = if end == LockCallOutcome::Superseded { LockCallOutcome::Cancelled } else { end };
         // Only its wait shows which of the two a nil is.
         self.outcomes[end as usize] += u64::from(!matches!(end, LockCallOutcome::Refused | LockCallOutcome::TimedOut));
         let granted = u64::from(end == LockCallOutcome::Granted);

@@ -109,6 +109,8 @@ impl QueueTurn<'_> {
                 .first_attempt
                 .map(|first| QueuePosition { arrival_us: first.arrival_us, first_call_id: call }),
             is_standby: false,
+            version: None,
+            alternative: None,
             deadline: (wait_ms > 0).then(|| fair.node.clock.now().plus_ms(wait_ms)),
             client: None,
         };

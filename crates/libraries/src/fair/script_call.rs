@@ -338,7 +338,7 @@ impl LockScriptCall {
                 caches: &*self.fair.caches,
                 node: &self.fair.node,
             };
-            let admission = LibraryAttempt { store: &self.fair.node.store, key, stops: Stops::All };
+            let admission = LibraryAttempt::new(&self.fair.node.store, key, Stops::All);
             let to_error = |stop: LockError| format!("-{stop}\r\n").into_bytes();
             match admission.admit(form, self.attempt.is_waiting(), service).await {
                 Verdict::Run => {}

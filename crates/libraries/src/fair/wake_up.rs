@@ -136,8 +136,7 @@ impl Watcher {
         let mut interval_ms = FIRST_CHECK_INTERVAL_MS;
         loop {
             // A woken waiter would only be refused again, and could look as if it had left.
-            while (LibraryAttempt { store: &self.fair.node.store, key: &self.key, stops: Stops::All }).may_be_stopped()
-            {
+            while LibraryAttempt::new(&self.fair.node.store, &self.key, Stops::All).may_be_stopped() {
                 self.fair.node.clock.sleep_ms(STOP_CHECK_INTERVAL_MS, None).await;
                 let Some(()) = self.update(|_| ()) else { return };
             }

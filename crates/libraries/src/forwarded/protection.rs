@@ -24,9 +24,7 @@ impl Observation {
     pub fn may_be_stopped(&self) -> bool {
         let store = &self.interests.targets.node.store;
         self.write.keys.iter().zip(&self.interests.keys).any(|(key, interest)| {
-            interest
-                .taking
-                .is_some_and(|taking| LibraryAttempt { store, key: &key.key, stops: taking.stops }.may_be_stopped())
+            interest.taking.is_some_and(|taking| LibraryAttempt::new(store, &key.key, taking.stops).may_be_stopped())
         })
     }
 
@@ -58,7 +56,7 @@ impl Observation {
                     callers.service,
                 ),
             };
-            let attempt = LibraryAttempt { store: &targets.node.store, key: &key.key, stops };
+            let attempt = LibraryAttempt::new(&targets.node.store, &key.key, stops);
             let stop = match attempt.admit(form, is_waiting, caller).await {
                 Verdict::Run => continue,
                 Verdict::RefuseAsHeld(stop) if stops == Stops::NamedFreeze || !is_set_nx => stop,

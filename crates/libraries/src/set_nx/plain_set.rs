@@ -55,7 +55,7 @@ impl SetNxCall<'_> {
             let held = match runner.node.store.read_holder(&ctx.client_link, key, true).await {
                 Ok(Some(held)) => held,
                 Ok(None) => {
-                    runner.attempt_on(key).ensure_not_stopped()?;
+                    runner.attempt_on(key, set_nx).ensure_not_stopped()?;
                     continue;
                 }
                 Err(error) if error.is_wrong_type() => break,

@@ -72,15 +72,20 @@ impl SetNxRunner {
     }
 
     #[inline]
-    pub(super) fn attempt_on<'a>(&'a self, key: &'a LockKey) -> LibraryAttempt<'a> {
-        LibraryAttempt { store: &self.node.store, key, stops: Stops::All }
+    pub(super) fn attempt_on<'a>(&'a self, key: &'a LockKey, set_nx: &SetNxRequest) -> LibraryAttempt<'a> {
+        LibraryAttempt { store: &self.node.store, key, stops: Stops::All, priority: set_nx.priority }
     }
 
     /// Explains the refusal of a call that arrived at `since`.
     #[inline]
-    fn ensure_not_stopped_since(&self, key: &LockKey, since: MonotonicTime) -> Result<(), LockError> {
-        ensure_not_frozen_since(&self.node.store, key, self.node.clock.to_instant(since))?;
-        self.attempt_on(key).ensure_not_stopped()
+    fn ensure_not_stopped_since(
+        &self,
+        key: &LockKey,
+        set_nx: &SetNxRequest,
+        since: MonotonicTime,
+    ) -> Result<(), LockError> {
+        ensure_not_frozen_since(&self.node.store, key, &|| set_nx.priority, self.node.clock.to_instant(since))?;
+        self.attempt_on(key, set_nx).ensure_not_stopped()
     }
 }
 
@@ -157,6 +162,8 @@ pub fn build_request(runner: &SetNxRunner, key: &LockKey, set_nx: &SetNxRequest,
         max_waiters_override: set_nx.max_waiters,
         inherited_position: if may_inherit { inherited_positions.take(key, value, clock.now()) } else { None },
         is_standby: false,
+        version: None,
+        alternative: None,
         deadline: (wait_ms > 0).then(|| clock.now().plus_ms(wait_ms.min(useful_ms))),
         client: None,
     }
@@ -180,7 +187,7 @@ pub fn begin(
         return None;
     }
     // An attempt takes its value for its owner, and a refusal for its answer.
-    if set_nx.pointed_owner.is_some() || set_nx.is_plain_set() || runner.attempt_on(key).may_be_stopped() {
+    if set_nx.pointed_owner.is_some() || set_nx.is_plain_set() || runner.attempt_on(key, set_nx).may_be_stopped() {
         return None;
     }
     Attempt::on_idle_key(&runner.wait_queues, key, true, build_request(runner, key, set_nx, false), now)
@@ -199,7 +206,7 @@ pub fn finish(
     let result = match finish_first_attempt(&runner.waiters, &attempt, reply, None, &ctx.service_link) {
         // The answer to a refusal during a freeze or a guard depends on a read.
         ControlFlow::Break(AcquireResult::NotGranted)
-            if runner.ensure_not_stopped_since(&attempt.key, attempt.started_at()).is_err() =>
+            if runner.ensure_not_stopped_since(&attempt.key, set_nx, attempt.started_at()).is_err() =>
         {
             let next_action = Some(NextAction::Answer(AcquireResult::NotGranted));
             AttemptResult { next_action, refusal: None, has_queue: false }
@@ -240,7 +247,7 @@ impl SetNxCall<'_> {
     /// asked first, so that a call which fails does not count as a waiter afterwards.
     async fn run_if_admitted(&self, stage: CallStage, requester: &dyn Requester) -> SetNxResult {
         let SetNxCall { runner, ctx, key, set_nx, arrived_at } = *self;
-        let attempt = runner.attempt_on(key);
+        let attempt = runner.attempt_on(key, set_nx);
         let has_ticket =
             || runner.wait_queues.read_queue(key, |queue| queue.rank_of(&set_nx.value)).flatten().is_some();
         let is_waiting = set_nx.is_retry() || (set_nx.ticket_ms > 0 && has_ticket());
@@ -253,7 +260,7 @@ impl SetNxCall<'_> {
         }
         let is_granted = self.run_with_retries(stage, requester).await?;
         if !is_granted
-            && let Err(stop) = runner.ensure_not_stopped_since(key, arrived_at)
+            && let Err(stop) = runner.ensure_not_stopped_since(key, set_nx, arrived_at)
             && let Verdict::Fail(stop) =
                 Box::pin(attempt.judge(stop, AttemptForm::SetNx, is_waiting, &ctx.service_link)).await
         {
@@ -398,6 +405,9 @@ impl SetNxCall<'_> {
             }
             // Shutdown also gives nil, because a lock library then retries, and reaches another node.
             AcquireResult::NotGranted | AcquireResult::ShuttingDown => Ok(false),
+            AcquireResult::Superseded { .. } | AcquireResult::LookAgain => {
+                unreachable!("a SET NX has no version and no alternative")
+            }
             AcquireResult::QueueFull { waiting } => Err(LockError::QueueFull { key: key.clone(), waiting }),
             // The plain command may still work if the client may not run the script or access the companion keys, or if the upstream has no
             // room for another link.
@@ -424,7 +434,7 @@ impl SetNxCall<'_> {
         // Check the audit log again, because it may have become blocked while the call waited.
         runner.admission.ensure_audit_log_writable()?;
         runner.node.store.freezes().wait_until_loaded().await;
-        if runner.attempt_on(key).ensure_not_stopped().is_err() {
+        if runner.attempt_on(key, self.set_nx).ensure_not_stopped().is_err() {
             return Ok(false);
         }
         if !runner

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::slice;
 use std::sync::Arc;
 
-use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
+use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId, PriorityLevel};
 use lockgate_core::locks::wait::NO_CONNECTION;
 use lockgate_core::locks::{Grant, ValueSpec};
 use lockgate_core::value::mode_of;
@@ -36,7 +36,7 @@ use crate::renewal::{InitialLease, RenewableGrant, Renewals};
 use crate::value::parse_fence;
 use crate::wait_queues::{InheritedQueuePositions, WaitQueues};
 
-/// Runs `LOCK.ACQUIRE` and `LOCK.ACQUIREALL`.
+/// Runs `LOCK.ACQUIRE`, `LOCK.ACQUIREALL` and `LOCK.ACQUIREANY`.
 pub struct Acquirer {
     pub node: Arc<Node>,
     pub call_ids: Arc<CallIdGenerator>,
@@ -64,7 +64,8 @@ pub fn begin(
     args: &AcquireArgs,
     now: MonotonicTime,
 ) -> Option<(Attempt, Option<Arc<str>>)> {
-    // A resumed hold and `max_locks` need a round trip first. Repeating a renewed lock changes its renewal while the attempt is in flight.
+    // A resumed hold, a version and `max_locks` need a round trip first. Repeating a renewed lock changes its renewal while the attempt is
+    // in flight.
     let may_begin_wait = || {
         waiting_client.is_some()
             && acquirer.node.settings.cap_wait_ms(args.wait_ms) > 0
@@ -75,6 +76,7 @@ pub fn begin(
         // The grant of the call before this one is not final until it is confirmed.
         || (follows_blocking_call && acquirer.grants.need_all_confirmation())
         || args.fence.is_some()
+        || args.version.is_some()
         || acquirer.node.store.leases().may_be_guarded(key)
         || acquirer.node.settings.user_limits.has_lock_limit(user)
         || acquirer.keepalives.is_renewed(key, args.owner.as_bytes());
@@ -117,6 +119,7 @@ pub fn finish(
     ControlFlow::Break(result)
 }
 
+#[derive(Clone, Copy)]
 pub struct AcquireCall<'a> {
     pub acquirer: &'a Arc<Acquirer>,
     pub ctx: &'a RequestContext,
@@ -142,7 +145,7 @@ impl AcquireCall<'_> {
 
     async fn run_tracked(&self, stage: CallStage, requester: &dyn Requester) -> CallResult {
         let Acquirer { node, stream, .. } = &**self.acquirer;
-        let tracker = self.is_tracked().then(|| stream.track(&node.clock, self.to_tracked()));
+        let tracker = self.is_tracked().then(|| stream.track(&node.clock, self.tracked_call()));
         let mut lease = InitialLease::new(0, self.args.binding, self.arrived_at);
         let result = self.acquire(stage, &mut lease, requester).await;
         self.report_result(tracker, &result, node.clock.now());
@@ -154,7 +157,7 @@ impl AcquireCall<'_> {
         self.args.fence.is_none() && !self.args.is_standby
     }
 
-    fn to_tracked(&self) -> TrackedCall<'_> {
+    pub(super) fn tracked_call(&self) -> TrackedCall<'_> {
         let AcquireCall { acquirer, ctx, key, args, arrived_at } = *self;
         let settings = &acquirer.node.settings;
         TrackedCall {
@@ -175,7 +178,7 @@ impl AcquireCall<'_> {
         if let Some(tracker) = tracker {
             tracker.finish(result, now);
         } else if self.args.is_standby && result.as_ref().is_ok_and(|reply| !matches!(reply, LockReply::Nil)) {
-            let call = TrackedCall { wait_ms: 0, arrived_at: now, ..self.to_tracked() };
+            let call = TrackedCall { wait_ms: 0, arrived_at: now, ..self.tracked_call() };
             stream.track(&node.clock, call).finish(result, now);
         }
     }
@@ -215,6 +218,9 @@ impl AcquireCall<'_> {
                 let request = self.build_request();
                 let hold_key = key.for_mode(args.mode, args.owner.as_bytes());
                 let quota = acquirer.admission.reserve_lock_quota(ctx, slice::from_ref(&hold_key)).await?;
+                if let Some(version) = args.version {
+                    Box::pin(acquirer.waiters.versions.admit(ctx, key, &args.owner, version, request.deadline)).await?;
+                }
                 Ok(Waiter::enter(&acquirer.waiters, key, request, ctx, connection).with_quota(quota))
             }
             CallStage::Attempted(first) => Ok(Waiter::after_first_attempt(&acquirer.waiters, *first, ctx, connection)),
@@ -272,11 +278,12 @@ impl AcquireCall<'_> {
             AcquireResult::ShuttingDown if acquirer.wait_queues.is_closing() => Err(LockError::ShuttingDown),
             AcquireResult::NotGranted if args.fence.is_none() => {
                 acquirer.confirmation.ensure_may_grant(key, false)?;
-                // A waiter looks again when a freeze ends.
-                let since = if args.wait_ms == 0 { self.arrived_at } else { now };
-                ensure_not_frozen_since(&acquirer.node.store, key, acquirer.node.clock.to_instant(since))
-                    .map(|()| LockReply::Nil)
+                self.ensure_not_frozen(now).map(|()| LockReply::Nil)
             }
+            AcquireResult::Superseded { highest } => {
+                Err(LockError::Superseded { key: key.clone(), version: args.version.unwrap_or_default(), highest })
+            }
+            AcquireResult::LookAgain => unreachable!("`LOCK.ACQUIREANY` handles this answer of its alternatives"),
             // Without a shutdown, `ShuttingDown` means that a mode change disabled waiting. The client gets nil, as for a timeout.
             AcquireResult::NotGranted | AcquireResult::ShuttingDown => Ok(LockReply::Nil),
             AcquireResult::QueueFull { waiting } => Err(LockError::QueueFull { key: key.clone(), waiting }),
@@ -285,6 +292,22 @@ impl AcquireCall<'_> {
                 Err(LockError::unavailable(why, CommandOutcome::NotGranted))
             }
         }
+    }
+
+    /// Explains a refusal at `now`.
+    #[inline]
+    pub(super) fn ensure_not_frozen(&self, now: MonotonicTime) -> Result<(), LockError> {
+        let AcquireCall { acquirer, ctx, key, args, arrived_at } = *self;
+        let Node { clock, settings, store, .. } = &*acquirer.node;
+        let level = || {
+            settings.lock_keys.read(|rules| {
+                let rule = rules.find(&key.name, &ctx.user).filter(|rule| rule.is_enforced(&key.name));
+                priority_of(args, rule, settings.user_limits.quota_of(&ctx.user).priority_max)
+            })
+        };
+        // A waiter looks again when a freeze ends.
+        let since = if args.wait_ms == 0 { arrived_at } else { now };
+        ensure_not_frozen_since(store, key, &level, clock.to_instant(since))
     }
 
     /// The lease of `grant`. That of a repeat ends at `max_hold`.
@@ -354,20 +377,27 @@ fn build_request(
         ttl_ms => settings.lease_ms_for_rule(rule, ttl_ms).min(limits.lease_max_ms()),
     };
     let lease_ms = args.cap_lease_ms(lease_ms);
-    let level = args.priority.or(rule.and_then(|rule| rule.default_priority)).unwrap_or_default();
     AcquireRequest {
         call: call_ids.next(),
         caller: Principal::Owner(args.owner.clone()),
         value_spec: ValueSpec::Lock { owner: args.owner.clone(), lease_ms, meta: args.meta.clone(), mode: args.mode },
-        priority: limits.priority_max.map_or(level, |max| level.min(max)),
+        priority: priority_of(args, rule, limits.priority_max),
         may_wait: wait_ms > 0,
         ticket_ms: 0,
         max_waiters_override: rule.and_then(|rule| rule.max_waiters),
         inherited_position: deadline.and_then(|_| inherited_positions.take(key, args.owner.as_bytes(), clock.now())),
         is_standby: args.is_standby,
+        version: args.version,
+        alternative: None,
         deadline,
         client: None,
     }
+}
+
+#[inline]
+fn priority_of(args: &AcquireArgs, rule: Option<&LockKeyRule>, max: Option<PriorityLevel>) -> PriorityLevel {
+    let level = args.priority.or(rule.and_then(|rule| rule.default_priority)).unwrap_or_default();
+    max.map_or(level, |max| level.min(max))
 }
 
 /// Shortens the new lease of a reacquired lock, so that the total hold time does not exceed `max_hold`. Returns the lease if it is shorter.

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lockgate_core::domain::{CallId, LockKey, MonotonicTime};
+use lockgate_core::domain::{CallId, LockKey, MonotonicTime, PriorityLevel};
 use lockgate_core::locks::ValueSpec;
 use lockgate_core::locks::wait::HeldBy;
 use lockgate_core::mode::LockMode;
@@ -191,7 +191,8 @@ impl<'a> AcquireAllCall<'a> {
                     let left_ms = deadline.map_or(0, |deadline| deadline.micros_since(clock.now()) / 1000);
                     attempts.acquirer.confirmation.ensure_may_grant(key, left_ms > 0)?;
                     if left_ms == 0 {
-                        return ensure_not_frozen_since(&attempts.acquirer.node.store, key, tried_at)
+                        let level = || attempts.args.priority.unwrap_or_default();
+                        return ensure_not_frozen_since(&attempts.acquirer.node.store, key, &level, tried_at)
                             .map(|()| LockReply::Nil);
                     }
                     provisional = match self.acquire_provisional(key, left_ms).await {
@@ -221,7 +222,8 @@ impl<'a> AcquireAllCall<'a> {
         if let Some(index) = keys.iter().position(|key| store.leases().grant_stop(key).is_some()) {
             return Some(index);
         }
-        for (index, key) in keys.iter().enumerate().filter(|(_, key)| store.freezes().is_frozen(key)) {
+        let level = args.priority.unwrap_or_default();
+        for (index, key) in keys.iter().enumerate().filter(|(_, key)| store.freezes().holds_back(key, level)) {
             let held = store.read_holder(link, key, true).await.ok().flatten();
             if !matches!(held.and_then(|held| parse_holder(&held.value)), Some(HeldBy::Owner { owner, .. }) if owner == args.owner)
             {
@@ -328,7 +330,9 @@ impl<'a> AcquireAllCall<'a> {
         let owner = all.owner.clone();
         let ttl_ms = Some(PROVISIONAL_LEASE_MS);
         let binding = LockConnectionBinding::None;
-        let priority = all.priority;
+        // A wait at a rule's higher priority would pass a freeze that the call's next attempt does not.
+        let is_frozen = acquirer.node.store.freezes().is_frozen(key);
+        let priority = all.priority.or(is_frozen.then(PriorityLevel::default));
         let meta = Arc::default();
         let args = &AcquireArgs {
             is_async: false,
@@ -343,6 +347,7 @@ impl<'a> AcquireAllCall<'a> {
             meta,
             binding,
             fence: None,
+            version: None,
             reports_ttl: false,
             is_exempt: false,
         };

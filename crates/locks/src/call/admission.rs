@@ -74,13 +74,25 @@ impl Admission {
         {
             self.admit_mode(args.mode)?;
         }
-        if let (Some(key), LockCommand::Acquire(args)) = (key, command)
+        match command {
+            LockCommand::Acquire(args) if args.version.is_some() => self.ensure_peers_know("SUPERSEDE")?,
+            LockCommand::Freeze(args) if args.allowed_level.is_some() => self.ensure_peers_know("ALLOW")?,
+            _ => {}
+        }
+        if let (Some(key), Some(args)) = (key, command.acquire_args())
             && args.binding != LockConnectionBinding::None
             && !keepalives.has_room(key, args.owner.as_bytes(), settings.live.waiter_bytes_max() * RENEWAL_MEMORY_RATIO)
         {
             return Err(LockError::RenewalMemoryFull);
         }
         Ok(())
+    }
+
+    /// An earlier release would hold back the calls that a freeze allows, and its `LOCK.FORCE` would leave a lock's version.
+    #[cold]
+    fn ensure_peers_know(&self, option: &'static str) -> Result<(), LockError> {
+        let older = self.node.membership.peers_of_database().into_iter().find(|(_, peer)| !peer.has_deploy_queues);
+        older.map_or(Ok(()), |(node, _)| Err(LockError::NeedsNewerNode { option, node }))
     }
 
     fn admit_mode(&self, mode: LockMode) -> Result<(), LockError> {
@@ -168,6 +180,7 @@ fn required_ttl_ms(command: &LockCommand) -> Option<u64> {
     match command {
         LockCommand::Acquire(args) => args.required_ttl_ms(),
         LockCommand::AcquireAll(args) => args.ttl_ms,
+        LockCommand::AcquireAny(args) => args.acquire.required_ttl_ms(),
         LockCommand::Transfer(args) => args.ttl_ms,
         _ => None,
     }

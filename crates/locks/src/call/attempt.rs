@@ -62,7 +62,7 @@ impl Attempt {
     ) -> Option<Attempt> {
         let (rank_input, queue_id) = wait_queues.try_fast_path(key, &request, now)?;
         let AcquireRequest { call, value_spec, priority, deadline, .. } = request;
-        let args = AcquireAttempt { call, value_spec, priority, rank_input };
+        let args = AcquireAttempt { may_repeat: true, call, value_spec, priority, rank_input };
         let grant_input =
             GrantInput { last_deadline: deadline.unwrap_or_default(), ..empty_grant_input(now, queue_id) };
         Some(Attempt { key: key.clone(), is_rule_key, args, grant_input, deadline, needs_previous_grant: false })

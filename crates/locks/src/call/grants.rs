@@ -261,6 +261,21 @@ impl GrantRecorder {
         }
     }
 
+    /// Gives a new grant its lease again if a check that began at `since` was slow. Returns `false` if the hold may have ended.
+    pub async fn restore_lease_since(
+        &self,
+        since: MonotonicTime,
+        (key, grant): (&LockKey, &Grant),
+        lease_ms: u64,
+        service: &LinkCaller,
+    ) -> bool {
+        self.node.clock.now() <= since.plus_ms(PROMPT_CONFIRMATION_MS)
+            || matches!(
+                self.node.store.renew_lease(service, &key.for_value(&grant.value), &grant.value, lease_ms).await,
+                Ok(true)
+            )
+    }
+
     /// Whether a grant of `key` must wait for replicas or peers before it is reported.
     #[inline]
     pub fn needs_confirmation(&self, key: &LockKey, value_spec: &ValueSpec) -> bool {

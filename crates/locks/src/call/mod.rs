@@ -1,10 +1,11 @@
 //! The path of a lock call. It passes `admission`, and the engine puts its `attempt` (from `acquire`, or for a library's `SET NX`) or its
 //! `release` into a batch. A call that the batch does not answer continues as a future from its `stage`: `waiter` takes it through its wait
-//! queue, and `grants` confirms the result. `acquire_all` and `update` are such futures from the start. An `asynchronous` acquire goes on
-//! after its reply.
+//! queue, and `grants` confirms the result. `acquire_all`, `acquire_any` and `update` are such futures from the start. An `asynchronous`
+//! acquire goes on after its reply.
 
 pub mod acquire;
 pub mod acquire_all;
+pub mod acquire_any;
 mod admission;
 mod asynchronous;
 mod attempt;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lockgate_core::domain::{Fence, LockKey, OwnerId};
+use lockgate_core::domain::{Fence, LockKey, OwnerId, PriorityLevel};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::Grant;
 use lockgate_core::value::{LockValue, mode_of, owner_of};
@@ -208,7 +208,8 @@ impl Updater {
         let to = args.to_owner.clone();
         self.confirmation.ensure_not_cut_off(&key)?;
         self.node.store.freezes().wait_until_loaded().await;
-        ensure_not_frozen(&self.node.store, &key)?;
+        // A transfer has no priority, and no freeze allows the lowest.
+        ensure_not_frozen(&self.node.store, &key, PriorityLevel::Low)?;
         self.confirmation.ensure_may_grant(&key, false)?;
         if args.ttl_ms.is_none() && self.node.settings.is_strict() {
             self.ensure_kept_lease_is_guarded(ctx, &key, &from).await?;

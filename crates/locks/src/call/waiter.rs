@@ -37,6 +37,7 @@ use crate::logic::queue::{AcquireRequest, AcquireResult, Event, GrantInput, Prin
 use crate::promotions::Promotions;
 use crate::queue_driver::{QueueDriver, QueuePanicGuard};
 use crate::renewal::{InitialLease, Renewals};
+use crate::versions::Versions;
 use crate::wait_queues::WaitQueues;
 use crate::wait_queues::entry::{CallNotification, NextAction, QueueEffects};
 use lockgate_upstream::call::caller::LinkCaller;
@@ -48,6 +49,7 @@ pub struct Waiters {
     pub wait_queues: Arc<WaitQueues>,
     pub queue_driver: Arc<QueueDriver>,
     pub promotions: Arc<Promotions>,
+    pub versions: Arc<Versions>,
     pub deadlocks: Arc<DeadlockDetector>,
     pub holds: Arc<Holds>,
     pub keepalives: Arc<KeepaliveRegistry>,
@@ -159,7 +161,7 @@ pub struct Waiter {
     has_queue: bool,
     is_suspended: bool,
     is_answered: bool,
-    /// The lock value of a new grant that must be undone if the call is dropped while its lease is still being renewed.
+    /// The lock value of a new grant that must be undone if the call is dropped before it reports it.
     undelivered_grant: Option<Arc<[u8]>>,
 
     /// A held retry ends by itself within moments, so it is part of no deadlock, and each of them is not a new wait.
@@ -183,6 +185,12 @@ impl Drop for Waiter {
         }
         // The order matters: the queue must see the undo before `end_grant_delivery` passes it a held-back reacquisition reply.
         if !self.is_answered {
+            if let Some(NextAction::Answer(AcquireResult::Granted { grant, is_new: true, .. })) =
+                self.next_action.take()
+                && grant.fence.0 > 0
+            {
+                self.undelivered_grant = Some(grant.value);
+            }
             let waiters = &self.waiters;
             let lease_ms = lease_ms_or_zero(&self.request.value_spec);
             self.apply_effects(waiters.wait_queues.remove_call(
@@ -232,9 +240,10 @@ impl Waiter {
         ctx: &RequestContext,
         connection: u64,
     ) -> Self {
-        // If the user has reached `max_waiting`, the call makes one attempt and does not wait.
+        // If the user has reached `max_waiting`, the call makes one attempt and does not wait. Alternatives share their call's slot.
+        let needs_slot = request.may_wait && request.alternative.is_none();
         let reserved =
-            if request.may_wait { waiters.node.settings.user_limits.reserve_waiter_slot(&ctx.user) } else { Ok(None) };
+            if needs_slot { waiters.node.settings.user_limits.reserve_waiter_slot(&ctx.user) } else { Ok(None) };
         let mut limits = reserved.map_or_else(
             |error| Some(CallLimits { error: Some(error), ..CallLimits::default() }),
             |slot| slot.is_some().then(|| CallLimits { _waiter_slot: slot, ..CallLimits::default() }),
@@ -297,6 +306,21 @@ impl Waiter {
         self.next_action.is_some()
     }
 
+    /// Runs the call until its queue has answered it. [`Self::wait_for_answer`] goes on from there.
+    pub async fn run_until_answered(&mut self, ctx: &RequestContext) {
+        self.next_action = self.run_attempts(ctx, None, false).await.map(NextAction::Answer);
+    }
+
+    /// Whether the queue's answer, which the call has yet to act on, is a grant.
+    pub fn has_grant(&self) -> bool {
+        matches!(self.next_action, Some(NextAction::Answer(AcquireResult::Granted { .. })))
+    }
+
+    /// Sets the new grant that is undone if the call is dropped.
+    pub fn set_undelivered_grant(&mut self, grant: Option<&Grant>) {
+        self.undelivered_grant = grant.map(|grant| grant.value.clone());
+    }
+
     /// Suspends a `LOCK.ACQUIRE` that is idle.
     pub fn suspend(mut self) -> SuspendedWaiter {
         self.is_suspended = true;
@@ -329,6 +353,8 @@ impl Waiter {
             max_waiters_override: None,
             inherited_position: None,
             is_standby: args.is_standby,
+            version: args.version,
+            alternative: None,
             deadline,
             client: Some(ctx.client.label.clone()),
         };
@@ -353,6 +379,8 @@ impl Waiter {
             max_waiters_override: None,
             inherited_position: None,
             is_standby: false,
+            version: None,
+            alternative: None,
             deadline: attempt.deadline,
             client: None,
         };
@@ -397,7 +425,7 @@ impl Waiter {
         if self.state.position.arrival_us == 0 {
             self.state.position.arrival_us = arrival_us;
         }
-        let Waiters { node, deadlocks, stream, promotions, .. } = &*self.waiters;
+        let Waiters { node, deadlocks, stream, promotions, versions, .. } = &*self.waiters;
         let Node { clock, .. } = &**node;
         let Waiter { request, key, .. } = &*self;
         if self.state.wait_graph_entry.is_some() {
@@ -411,6 +439,9 @@ impl Waiter {
             }
             if let Principal::Owner(owner) = &request.caller {
                 promotions.on_call_queued(key, owner.as_bytes(), &self.service_caller);
+            }
+            if request.version.is_some() {
+                versions.on_call_queued(key);
             }
             self.state.wait_graph_entry =
                 deadlocks.register_wait(request, key, self.state.connection, holder_value.as_deref(), arrival_us);
@@ -433,7 +464,12 @@ impl Waiter {
     pub async fn wait_for_answer(&mut self, wait: &WaitContext<'_>) -> WaitResult {
         self.is_delayed_retry = wait.requester.is_delayed_retry();
         let mut unconfirmed: Option<Box<LockError>> = None;
+        let first_call = self.request.call;
         loop {
+            // Another key may be free before this one is granted again.
+            if self.request.call != first_call && self.request.alternative.is_some() {
+                return Ok(Some(AcquireResult::LookAgain));
+            }
             let Some(answer) = self.run_attempts(wait.ctx, wait.stop_waiting, false).await else { continue };
             self.is_answered = true;
             self.state.wait_graph_entry = None;
@@ -447,10 +483,10 @@ impl Waiter {
             let waiters = &self.waiters;
             let key = &self.key;
             let service = &self.service_caller;
-            if *is_observed {
+            let version = self.request.version.filter(|_| *is_new);
+            if *is_observed || version.is_some() {
                 self.undelivered_grant = is_new.then(|| grant.value.clone());
-                let spec = &self.request.value_spec;
-                let observed = Box::pin(self.waiters.grants.protect_observed_grant(key, grant, spec, service)).await;
+                let observed = Box::pin(self.verify_grant(grant, *is_observed, version)).await?;
                 if observed != ObservedGrant::Protected {
                     match self.drop_observed_grant(wait, observed) {
                         Some(answer) => return Ok(Some(answer)),
@@ -496,6 +532,29 @@ impl Waiter {
             self.on_granted(wait.ctx, *is_new);
             return Ok(Some(answer));
         }
+    }
+
+    /// Protects a grant that was read from its key, and fails if a version above `version` has asked for the lock.
+    async fn verify_grant(
+        &self,
+        grant: &Grant,
+        is_observed: bool,
+        version: Option<u64>,
+    ) -> Result<ObservedGrant, LockError> {
+        let Waiter { waiters, key, request, service_caller: service, .. } = self;
+        let Waiters { node, grants, versions, .. } = &**waiters;
+        let observed = match is_observed {
+            true => grants.protect_observed_grant(key, grant, &request.value_spec, service).await,
+            false => ObservedGrant::Protected,
+        };
+        let Some(version) = version.filter(|_| observed == ObservedGrant::Protected) else { return Ok(observed) };
+        let since = node.clock.now();
+        let highest = versions.announce_with_retries(service, key, version, request.deadline).await?;
+        if highest > version {
+            return Err(LockError::Superseded { key: key.clone(), version, highest });
+        }
+        let is_held = grants.restore_lease_since(since, (key, grant), self.lease_ms(), service).await;
+        Ok(if is_held { ObservedGrant::Protected } else { ObservedGrant::Gone })
     }
 
     fn on_granted(&self, ctx: &RequestContext, is_new: bool) {
@@ -599,6 +658,9 @@ impl Waiter {
         ) else {
             return false;
         };
+        if request.version.is_some() {
+            waiters.versions.on_call_queued(&self.key);
+        }
         let granted_call = std::mem::replace(&mut self.request, request).call;
         self.has_queue = true;
         self.state.retry_at = None;
@@ -701,7 +763,13 @@ impl Waiter {
         let attempt = Attempt {
             key: self.key.clone(),
             is_rule_key: self.waiters.node.settings.is_rule_key(&self.key),
-            args: AcquireAttempt { call, value_spec: value_spec.clone(), priority, rank_input },
+            args: AcquireAttempt {
+                call,
+                value_spec: value_spec.clone(),
+                priority,
+                rank_input,
+                may_repeat: self.request.alternative.is_none(),
+            },
             grant_input,
             deadline: None,
             needs_previous_grant: false,

@@ -118,8 +118,8 @@ impl DeadlockDetector {
         value: Option<&[u8]>,
         arrival_us: u64,
     ) -> Option<WaitGraphGuard> {
-        // A wait for a counted lock is never reported as a deadlock.
-        if self.is_off() || request.value_spec.mode().limit().is_some() {
+        // A wait for a counted lock, or for any of several, can end without the holder at hand, and is never reported as a deadlock.
+        if self.is_off() || request.value_spec.mode().limit().is_some() || request.alternative.is_some() {
             return None;
         }
         let owner = match &request.value_spec {

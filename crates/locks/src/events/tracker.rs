@@ -60,6 +60,7 @@ impl CallTracker<'_> {
             Ok(false) if now.micros_since(arrived_at) >= wait_ms.saturating_mul(1000) => LockCallOutcome::TimedOut,
             Ok(false) => LockCallOutcome::Cancelled,
             Err(error) if error.kind() == ErrorKind::QueueFull => LockCallOutcome::Refused,
+            Err(LockError::Superseded { .. }) => LockCallOutcome::Superseded,
             Err(_) => LockCallOutcome::Failed,
         };
         self.has_ended = true;

@@ -42,7 +42,10 @@ impl FreezeFollower<'_> {
             before_sync().await;
             let outcome = self.node.store.freeze_store().sync(&router.service_caller(router.url_db())).await;
             let before = std::mem::replace(&mut active, freezes.active());
-            if before.iter().any(|freeze| !active.contains(freeze)) {
+            // A freeze that allows a level changes the order of the waiters.
+            let has_new_allowance =
+                active.iter().any(|freeze| freeze.allowed_level.is_some() && !before.contains(freeze));
+            if has_new_allowance || before.iter().any(|freeze| !active.contains(freeze)) {
                 self.wait_queues
                     .queue_lengths(usize::MAX)
                     .iter()

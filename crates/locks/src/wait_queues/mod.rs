@@ -15,12 +15,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Waker;
 
-use lockgate_core::domain::{CallId, FastMap, KeyHashMap, LockKey, MonotonicTime};
+use lockgate_core::domain::{CallId, FastMap, KeyHashMap, LockKey, MonotonicTime, PriorityLevel};
 use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{Grant, KeyMask, RankInput};
 use lockgate_node::error::LockError;
 use lockgate_node::peers::WaiterPosition;
 use lockgate_node::settings::LockSettings;
+use lockgate_store::freezes::Freezes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -66,6 +67,7 @@ pub struct WaitQueues {
     shards: Vec<Mutex<WaitQueueShard>>,
     last_queue_id: AtomicU64,
     settings: Arc<LockSettings>,
+    freezes: Option<Arc<Freezes>>,
     is_closing: AtomicBool,
     /// Set while the global mode is `off`.
     is_waiting_disabled: AtomicBool,
@@ -80,11 +82,22 @@ impl WaitQueues {
             shards,
             last_queue_id: AtomicU64::new(0),
             settings,
+            freezes: None,
             is_closing: AtomicBool::new(false),
             is_waiting_disabled: AtomicBool::new(false),
             totals: Arc::default(),
             awaited_keys: AwaitedKeys::default(),
         }
+    }
+
+    /// Makes the queues rank the calls that a freeze allows before the others.
+    pub fn with_freezes(self, freezes: Arc<Freezes>) -> Self {
+        WaitQueues { freezes: Some(freezes), ..self }
+    }
+
+    #[inline]
+    fn allowed_level(&self, key: &LockKey) -> Option<PriorityLevel> {
+        self.freezes.as_ref()?.allowed_level(key)
     }
 
     /// Gives the existing queues the current `max_queue`. Their other settings stay as they were when each queue was created.
@@ -193,7 +206,7 @@ impl WaitQueues {
         request: &AcquireRequest,
         now: MonotonicTime,
     ) -> Option<&'a FastPathCall> {
-        if shard.entries.contains_key(key) {
+        if shard.entries.contains_key(key) || self.allowed_level(key).is_some() {
             return None;
         }
         let Entry::Vacant(slot) = shard.fast_path_calls.entry(key.clone()) else { return None };
@@ -285,8 +298,12 @@ impl WaitQueues {
         let entry = shard.entries.get_mut(key).filter(|entry| queue_id.is_none_or(|id| entry.queue.id() == id));
         let Some(entry) = entry else { return self.undo_orphaned_grant(shard, key, grant, can_send, now) };
         let counted = entry.waiters_and_bytes();
+        let handle_event = || {
+            entry.queue.set_allowed_level(self.allowed_level(key));
+            entry.handle_event(event, caller, can_send, now)
+        };
         // A panic may leave the queue inconsistent, so the queue is discarded after one.
-        match catch_unwind(AssertUnwindSafe(|| entry.handle_event(event, caller, can_send, now))) {
+        match catch_unwind(AssertUnwindSafe(handle_event)) {
             Ok(effects) => {
                 Self::remove_if_idle(shard, key);
                 Some(effects)
@@ -480,7 +497,7 @@ impl WaitQueues {
             let mut waits_ms = queue.counted_waits_ms(now);
             if let Some(first_ms) = waits_ms.next() {
                 longest_ms = longest_ms.max(first_ms);
-                count += 1 + waits_ms.count() as u64;
+                count += (1 + waits_ms.count() - queue.further_alternative_count()) as u64;
             }
         });
         (count, longest_ms)
@@ -608,6 +625,8 @@ mod tests {
             max_waiters_override: None,
             inherited_position: None,
             is_standby: false,
+            version: None,
+            alternative: None,
             deadline: None,
             client: None,
         }

@@ -129,6 +129,8 @@ pub struct Peer {
     pub last_seen: MonotonicTime,
     /// This node and the peer can read each other's data format.
     pub is_compatible: bool,
+    /// It knows the versions of `SUPERSEDE` and the levels that a freeze allows.
+    pub has_deploy_queues: bool,
 }
 
 impl Peer {
@@ -199,7 +201,7 @@ impl Announcement<'_> {
             "asked_replicas", flag(discovery.clients.has_replica_readers), "asked_go", flag(discovery.clients.has_go_redis_cluster),
             "unawaited", &(!awaited_keys.0).to_string(), "detected", &stored_detections.to_string(),
             "db", &me.url_db.to_string(), "common", flag(has_common_roster), "digest", &self.digest().to_string(),
-            "initial_db", &me.initial_db.to_string(), "bound", &bound_ms.to_string(),
+            "initial_db", &me.initial_db.to_string(), "bound", &bound_ms.to_string(), "deploys", "1",
         ];
         let fields = fields.into_iter().map(str::as_bytes).chain(further_fields.iter().map(Vec::as_slice));
         encode_resp_array(&fields.collect::<Vec<_>>())
@@ -303,6 +305,7 @@ impl<'a> NodeMessage<'a> {
             },
             leader_since: is_leader.then(|| before.and_then(|before| before.leader_since).unwrap_or(now)),
             last_seen: now,
+            has_deploy_queues: self.number_field("deploys") == 1,
             is_compatible: PEER_DATA_FORMAT_MIN <= format_version
                 && required_format <= READABLE_DATA_FORMAT_MAX
                 && REQUIRED_DATA_FORMAT <= self.number_field("reads"),

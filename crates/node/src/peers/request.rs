@@ -153,6 +153,8 @@ requests! {
     "cancel" => CancelWaiter { [key: LockKey] owner: Vec<u8> } -> bool,
     /// Sets the priority of an owner's waiter. The response is the new rank, or empty if there is no such waiter.
     "promote" => PromoteWaiter { [key: LockKey] owner: Vec<u8>, level: PriorityLevel } -> Option<WaiterRank>,
+    /// Says that a call with this version has asked for the key. The response is the highest version among the peer's waiters.
+    "supersede" => Supersede { [key: LockKey] version: u64 } -> Option<u64>,
 
     // Deadlocks
 

@@ -133,6 +133,7 @@ pub fn required_permission(request: &LockRequest) -> Option<RequiredPermission> 
         | LockCommand::Profile(_)
         | LockCommand::List(_)
         | LockCommand::AcquireAll(_)
+        | LockCommand::AcquireAny(_)
         | LockCommand::ReleaseAll { .. } => None,
     }
 }

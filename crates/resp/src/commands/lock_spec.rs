@@ -61,6 +61,7 @@ const WITHTTL_ARG: ArgumentDoc = ArgumentDoc { is_optional: true, ..keyword_arg(
 const STANDBY_ARG: ArgumentDoc = ArgumentDoc { is_optional: true, ..keyword_arg("standby", "STANDBY") };
 const MAXHOLD_ARG: ArgumentDoc =
     ArgumentDoc { display_text: "ms", ..keyword_option("MAXHOLD", "max-hold-ms", ArgumentKind::Integer) };
+const SUPERSEDE_ARG: ArgumentDoc = keyword_option("SUPERSEDE", "version", ArgumentKind::Integer);
 const PRIORITY_ARG: ArgumentDoc = keyword_option("PRIORITY", "level", PRIORITY_CHOICES);
 const META_ARG: ArgumentDoc = keyword_option("META", "text", ArgumentKind::String);
 const KEEPALIVE_OR_EPHEMERAL: ArgumentDoc = optional_arg(
@@ -161,6 +162,7 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
             WITHTTL_ARG,
             STANDBY_ARG,
             MAXHOLD_ARG,
+            SUPERSEDE_ARG,
         ],
         ..BLOCKING_SPEC
     },
@@ -183,6 +185,7 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
             WITHTTL_ARG,
             STANDBY_ARG,
             MAXHOLD_ARG,
+            SUPERSEDE_ARG,
         ],
         ..BLOCKING_SPEC
     },
@@ -395,7 +398,12 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
         arity: -3,
         summary: "Stops new grants of the locks that match a pattern, on all nodes.",
         since_version: "0.2.0",
-        arguments: &[PATTERN_ARG, required_arg("reason", ArgumentKind::String), TTL_ARG],
+        arguments: &[
+            PATTERN_ARG,
+            required_arg("reason", ArgumentKind::String),
+            TTL_ARG,
+            keyword_option("ALLOW", "level", PRIORITY_CHOICES),
+        ],
         ..ADMIN_WRITE_SPEC
     },
     LockSpec {
@@ -421,6 +429,30 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
         summary: "Acquires several locks, all or none, holding none while it waits.",
         complexity: O_N_KEYS_DOC,
         arguments: &[NUMKEYS_ARG, KEYS_ARG, OWNER_ARG, TTL_ARG, WAIT_ARG, PRIORITY_ARG],
+        ..BLOCKING_SPEC
+    },
+    LockSpec {
+        name: "lock.acquireany",
+        arity: -4,
+        flags: &["write", "denyoom", "noscript", "blocking", "movablekeys", "no_multi"],
+        keys: KeySpecLayout::Counted(UPDATE_KEY_FLAGS),
+        summary: "Acquires the first of several locks that is free or becomes free. Safe to repeat.",
+        since_version: "0.7.0",
+        complexity: O_N_KEYS_DOC,
+        arguments: &[
+            NUMKEYS_ARG,
+            KEYS_ARG,
+            OWNER_ARG,
+            TTL_ARG,
+            WAIT_ARG,
+            PRIORITY_ARG,
+            META_ARG,
+            KEEPALIVE_OR_EPHEMERAL,
+            ASYNC_ARG,
+            WITHTTL_ARG,
+            STANDBY_ARG,
+            MAXHOLD_ARG,
+        ],
         ..BLOCKING_SPEC
     },
     LockSpec {

@@ -152,6 +152,7 @@ fn random_attempt(rng: &mut Rng, call: CallId) -> AcquireAttempt {
     let rank_input =
         RankInput { first_call_id: call, arrival_us: None, promote_after_us: 0, may_queue, claim_ms: HOUR_MS };
     AcquireAttempt {
+        may_repeat: true,
         call,
         value_spec,
         priority: [PriorityLevel::Low, PriorityLevel::Normal, PriorityLevel::Critical][rng.usize(..3)],

@@ -87,7 +87,7 @@ impl Fixture {
             may_queue: false,
             claim_ms: CLAIM_MS,
         };
-        AcquireAttempt { call, value_spec, priority: PriorityLevel::Normal, rank_input }
+        AcquireAttempt { may_repeat: true, call, value_spec, priority: PriorityLevel::Normal, rank_input }
     }
 }
 

@@ -176,7 +176,7 @@ fn new_attempt(owner: &[u8], waits: bool, is_set_nx: bool, lease_ms: u64) -> Acq
     let call = CallId(8);
     let rank_input =
         RankInput { first_call_id: call, arrival_us: None, promote_after_us: 0, may_queue: waits, claim_ms: CLAIM_MS };
-    AcquireAttempt { call, value_spec, priority: PriorityLevel::Normal, rank_input }
+    AcquireAttempt { may_repeat: true, call, value_spec, priority: PriorityLevel::Normal, rank_input }
 }
 
 fn waiter(lease_ms: u64) -> CandidateWaiter {

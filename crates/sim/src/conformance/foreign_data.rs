@@ -86,7 +86,13 @@ fn classify_with_each_command(link: &MirroredLink) -> Vec<(&'static str, bool)> 
         poll_ready(store.acquire(
             &link.caller(),
             &key,
-            &AcquireAttempt { call: call_id, value_spec, priority: PriorityLevel::Normal, rank_input },
+            &AcquireAttempt {
+                may_repeat: true,
+                call: call_id,
+                value_spec,
+                priority: PriorityLevel::Normal,
+                rank_input,
+            },
             &[],
             CONTEXT,
             false,

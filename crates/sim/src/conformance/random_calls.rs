@@ -189,7 +189,7 @@ impl<'a> ConformanceRun<'a> {
         let now_us = self.link.now_us();
         let form = generate::form(&mut self.rng, now_us / 1000);
         let (priority, rank_input) = generate::level_and_rank_input(&mut self.rng, call, now_us);
-        let attempt = AcquireAttempt { call, value_spec: form.clone(), priority, rank_input };
+        let attempt = AcquireAttempt { may_repeat: true, call, value_spec: form.clone(), priority, rank_input };
         self.log_call(setup, &attempt);
         let (command, owner) = match &form {
             ValueSpec::Lock { owner, .. } => ("acquire", Some(owner.clone())),

@@ -365,6 +365,7 @@ fn new_attempt(call: CallId, owner: &str, lease_ms: u64) -> AcquireAttempt {
     let rank_input =
         RankInput { first_call_id: call, arrival_us: None, promote_after_us: 0, may_queue: false, claim_ms: 300 };
     AcquireAttempt {
+        may_repeat: true,
         call,
         value_spec: ValueSpec::Lock { owner, lease_ms, meta: Arc::default(), mode: Default::default() },
         priority: PriorityLevel::Normal,

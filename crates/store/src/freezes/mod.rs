@@ -18,12 +18,15 @@ pub use self::set::{Freeze, FreezeSet};
 pub use self::sync::FreezeStore;
 use crate::error::Result;
 use crate::fences::FenceAllocator;
-use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::domain::{Db, LockKey, PriorityLevel};
 use lockgate_upstream::call::CallError;
 
 /// How long the first lock calls of a node wait for the stored freezes.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Above the number of every priority level.
+pub const NO_LEVEL: u8 = 4;
 
 /// This node's copy.
 pub struct Freezes {
@@ -37,6 +40,12 @@ pub struct Freezes {
     /// The calls that wait for the next sync. Only the task that syncs has a link to the database with the freezes.
     sync_waiters: Mutex<Vec<oneshot::Sender<Result<()>>>>,
     pub sync_requested: Notify,
+}
+
+impl std::fmt::Debug for Freezes {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.set.read().fmt(out)
+    }
 }
 
 impl Freezes {
@@ -79,18 +88,52 @@ impl Freezes {
         outcome.unwrap_or_else(|| Err(CallError::Unavailable("no reply".into()).into()))
     }
 
+    /// Whether a freeze covers `key`, whatever it allows.
     #[inline]
     pub fn is_frozen(&self, key: &LockKey) -> bool {
-        self.may_have_active.load(Ordering::Acquire) && self.find(key).is_some()
+        self.min_level(key) > 0
+    }
+
+    /// The number of the lowest priority level that may be granted `key`: 0 unless it is frozen, and [`NO_LEVEL`] if none may.
+    #[inline]
+    pub fn min_level(&self, key: &LockKey) -> u8 {
+        if self.may_have_active.load(Ordering::Acquire) { self.find_min_level(key) } else { 0 }
     }
 
     #[cold]
-    pub fn find(&self, key: &LockKey) -> Option<Freeze> {
+    fn find_min_level(&self, key: &LockKey) -> u8 {
         let now = Instant::now();
-        self.set.read().find(key, self.now_us()).cloned().inspect(|freeze| self.recent.record(freeze, now))
+        let set = self.set.read();
+        let covering = set.active(self.now_us()).filter(|freeze| freeze.covers(key));
+        let recorded = covering.inspect(|freeze| self.recent.record(freeze, now));
+        recorded.map(|freeze| freeze.allowed_level.map_or(NO_LEVEL, PriorityLevel::number)).max().unwrap_or(0)
     }
 
-    /// Like [`Self::find`], among the freezes that [name their keys](Freeze::is_naming_pattern).
+    /// The lowest priority that is granted, if `key` is frozen and all its freezes allow one.
+    #[inline]
+    pub fn allowed_level(&self, key: &LockKey) -> Option<PriorityLevel> {
+        Some(self.min_level(key)).filter(|number| *number > 0).and_then(|number| PriorityLevel::parse(&[b'0' + number]))
+    }
+
+    #[inline]
+    pub fn holds_back(&self, key: &LockKey, level: PriorityLevel) -> bool {
+        level.number() < self.min_level(key)
+    }
+
+    /// The newest freeze that covers `key`.
+    #[cold]
+    pub fn find(&self, key: &LockKey) -> Option<Freeze> {
+        self.set.read().find(key, self.now_us()).cloned()
+    }
+
+    /// The newest freeze that keeps `key` from a call of `level`.
+    #[cold]
+    pub fn find_for(&self, key: &LockKey, level: PriorityLevel) -> Option<Freeze> {
+        let set = self.set.read();
+        set.active(self.now_us()).filter(|freeze| freeze.covers(key) && freeze.holds_back(level)).max().cloned()
+    }
+
+    /// Like [`Self::find_for`], among the freezes that [name their keys](Freeze::is_naming_pattern). No rule gives such a key a priority.
     #[inline]
     pub fn find_named(&self, db: Db, name: &[u8]) -> Option<Freeze> {
         if !self.may_have_active.load(Ordering::Acquire) {
@@ -101,15 +144,17 @@ impl Freezes {
             .read()
             .active(self.now_us())
             .filter(|freeze| Freeze::is_naming_pattern(&freeze.pattern) && freeze.covers(&key))
+            .filter(|freeze| freeze.holds_back(PriorityLevel::default()))
             .max()
             .cloned()
     }
 
-    /// The freeze that covers `key`, or else one that has ended but may have refused a call that arrived at `since`.
+    /// Like [`Self::find_for`], or else a freeze that has ended but may have refused a call that arrived at `since`. `level` is asked only
+    /// if there is a freeze.
     #[inline]
-    pub fn find_since(&self, key: &LockKey, since: Instant) -> Option<Freeze> {
-        let active = self.may_have_active.load(Ordering::Acquire).then(|| self.find(key)).flatten();
-        active.or_else(|| self.recent.find(key, since))
+    pub fn find_since(&self, key: &LockKey, level: &dyn Fn() -> PriorityLevel, since: Instant) -> Option<Freeze> {
+        let active = self.may_have_active.load(Ordering::Acquire).then(|| self.find_for(key, level())).flatten();
+        active.or_else(|| self.recent.find(key, level, since))
     }
 
     pub fn active(&self) -> Vec<Freeze> {

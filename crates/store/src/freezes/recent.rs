@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Freeze;
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{LockKey, PriorityLevel};
 
 /// More than can be in force at once. The least recently used is dropped.
 const FREEZES_MAX: usize = 256;
@@ -36,15 +36,19 @@ impl RecentFreezes {
         self.latest_ns.fetch_max(self.to_ns(now), Ordering::Release);
     }
 
-    /// A freeze that covers `key`, and was in force after `since`.
+    /// A freeze that covers `key`, holds a call of `level` back, and was in force after `since`.
     #[inline]
-    pub fn find(&self, key: &LockKey, since: Instant) -> Option<Freeze> {
+    pub fn find(&self, key: &LockKey, level: &dyn Fn() -> PriorityLevel, since: Instant) -> Option<Freeze> {
         let latest_ns = self.latest_ns.load(Ordering::Acquire);
         if latest_ns == 0 || latest_ns <= self.to_ns(since) {
             return None;
         }
+        let level = level();
         let entries = self.entries.lock();
-        entries.iter().rfind(|(freeze, at)| *at > since && freeze.covers(key)).map(|(freeze, _)| freeze.clone())
+        entries
+            .iter()
+            .rfind(|(freeze, at)| *at > since && freeze.covers(key) && freeze.holds_back(level))
+            .map(|(freeze, _)| freeze.clone())
     }
 
     fn to_ns(&self, at: Instant) -> u64 {
@@ -71,13 +75,14 @@ mod tests {
             pattern: pattern.into(),
             reason: Vec::new(),
             user: Vec::new(),
+            allowed_level: None,
         };
         recent.record(&freeze("a*"), at(10));
         recent.record(&freeze("a*"), at(20));
         recent.record(&freeze("b*"), at(30));
-        assert_eq!(recent.find(&key, at(19)), Some(freeze("a*")));
-        assert_eq!(recent.find(&key, at(20)), None);
+        assert_eq!(recent.find(&key, &PriorityLevel::default, at(19)), Some(freeze("a*")));
+        assert_eq!(recent.find(&key, &PriorityLevel::default, at(20)), None);
         (0..FREEZES_MAX).for_each(|number| recent.record(&freeze(&number.to_string()), at(40)));
-        assert_eq!(recent.find(&key, at(0)), None);
+        assert_eq!(recent.find(&key, &PriorityLevel::default, at(0)), None);
     }
 }

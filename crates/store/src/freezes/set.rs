@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::domain::{Db, LockKey, PriorityLevel};
 use lockgate_resp::commands::glob;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::{Value, decode};
@@ -11,6 +11,8 @@ use lockgate_resp::protocol::frame::{Value, decode};
 const ENDED_KEPT_US: u64 = 24 * 3600 * 1_000_000;
 const ENDED_MAX: usize = 256;
 const FIELDS: usize = 6;
+/// Begins a row that gives the freeze before it an allowed level. Earlier releases leave that row out, as they do a damaged one.
+const ALLOW_ROW: &str = "allow";
 
 /// Times are the upstream's, in Unix µs. The order of the fields decides which of two changes is the later.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,6 +24,8 @@ pub struct Freeze {
     pub pattern: Vec<u8>,
     pub reason: Vec<u8>,
     pub user: Vec<u8>,
+    /// Calls of this priority or higher are still granted.
+    pub allowed_level: Option<PriorityLevel>,
 }
 
 impl Freeze {
@@ -35,6 +39,10 @@ impl Freeze {
     /// Whether `pattern` begins with enough literal characters to say that the keys are locks, although they are not detected yet.
     pub fn is_naming_pattern(pattern: &[u8]) -> bool {
         pattern.get(..Self::NAME_BYTES_MIN).is_some_and(|start| !start.iter().any(|byte| b"*?[".contains(byte)))
+    }
+
+    pub fn holds_back(&self, level: PriorityLevel) -> bool {
+        self.allowed_level.is_none_or(|allowed| level < allowed)
     }
 
     pub fn covers(&self, key: &LockKey) -> bool {
@@ -85,12 +93,14 @@ impl FreezeSet {
 
     /// One RESP array of strings, with the fields of one freeze after another.
     pub fn encode(&self) -> Vec<u8> {
-        let fields = self.0.values().flat_map(|Freeze { since_us, until_us, db, pattern, reason, user }| {
-            let [since, until, db] =
-                [*since_us, *until_us, u64::from(*db)].map(|number| number.to_string().into_bytes());
-            [since, until, db, pattern.clone(), reason.clone(), user.clone()]
-        });
-        let fields = fields.collect::<Vec<_>>();
+        let mut fields = Vec::new();
+        for Freeze { since_us, until_us, db, pattern, reason, user, allowed_level } in self.0.values() {
+            fields.extend([*since_us, *until_us, u64::from(*db)].map(|number| number.to_string().into_bytes()));
+            fields.extend([pattern, reason, user].map(Vec::clone));
+            if let Some(level) = allowed_level {
+                fields.extend([ALLOW_ROW, level.name(), "", "", "", ""].map(Vec::from));
+            }
+        }
         let mut out = Vec::new();
         encode_command(&fields.iter().map(Vec::as_slice).collect::<Vec<_>>(), &mut out);
         out
@@ -99,13 +109,24 @@ impl FreezeSet {
     /// Leaves out whatever is damaged.
     pub fn decode(bytes: &[u8]) -> FreezeSet {
         let array = decode(bytes).unwrap_or(Value::Null);
-        let freezes = array.as_array().unwrap_or_default().as_chunks::<FIELDS>().0.iter().filter_map(|fields| {
+        let rows = array.as_array().unwrap_or_default().as_chunks::<FIELDS>().0;
+        let freezes = rows.iter().enumerate().filter_map(|(row, fields)| {
+            let allowance = rows.get(row + 1).filter(|next| next[0].as_str() == Some(ALLOW_ROW));
+            let allowed_level = allowance.and_then(|next| PriorityLevel::parse(next[1].as_bytes()?));
             let number = |at: usize| fields[at].as_str()?.parse::<u64>().ok();
             let bytes = |at: usize| fields[at].as_bytes().map(<[u8]>::to_vec);
             let since_us = number(0).filter(|since| *since < 1 << 62)?;
             let until_us = number(1)?;
             let db = number(2)?.try_into().ok()?;
-            Some(Freeze { since_us, until_us, db, pattern: bytes(3)?, reason: bytes(4)?, user: bytes(5)? })
+            Some(Freeze {
+                since_us,
+                until_us,
+                db,
+                pattern: bytes(3)?,
+                reason: bytes(4)?,
+                user: bytes(5)?,
+                allowed_level,
+            })
         });
         FreezeSet(freezes.map(|freeze| ((freeze.db, freeze.pattern.clone()), freeze)).collect())
     }
@@ -118,7 +139,15 @@ mod tests {
     use super::*;
 
     fn freeze(pattern: &str, since_us: u64, until_us: u64) -> Freeze {
-        Freeze { since_us, until_us, db: 0, pattern: pattern.into(), reason: b"\r\n\xff".to_vec(), user: Vec::new() }
+        Freeze {
+            since_us,
+            until_us,
+            db: 0,
+            pattern: pattern.into(),
+            reason: b"\r\n\xff".to_vec(),
+            user: Vec::new(),
+            allowed_level: None,
+        }
     }
 
     fn set_of(freeze: Freeze) -> FreezeSet {
@@ -133,6 +162,14 @@ mod tests {
         let mut thawed = frozen.change(freeze("a*", 10, 10));
         thawed.merge(&frozen, 10);
         assert_eq!(thawed.find(&key, 10), None);
+    }
+
+    #[test]
+    fn an_allowed_level_is_stored_with_its_freeze_alone() {
+        let mut set = set_of(Freeze { allowed_level: Some(PriorityLevel::High), ..freeze("b", 1, 9) });
+        set.merge(&set_of(freeze("a", 1, 9)), 1);
+        set.merge(&set_of(freeze("c", 1, 9)), 1);
+        assert_eq!(FreezeSet::decode(&set.encode()), set);
     }
 
     #[test]

@@ -166,6 +166,9 @@ impl<'a> QuorumKey<'a> {
             return Some(LockWrite::Literal(holder.value.clone(), lease));
         }
         let is_first = fields.is_provisional() || fields.was_acquired_by(self.node(), attempt.call);
+        if !is_first && !attempt.may_repeat {
+            return None;
+        }
         let kind = if is_first { GrantKind::First } else { GrantKind::Reacquisition };
         Some(LockWrite::Literal(NewValue { kind, ..value }.to_grant(fields.fence).value, lease))
     }

@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::lease::Lease;
 use crate::transition::{AcquireAllInput, AcquireAllReply, AcquiredLock, HeldLock};
 use lockgate_core::locks::Grant;
-use lockgate_core::locks::rank::WaiterRank;
+use lockgate_core::locks::rank::{ALLOWED_PROMOTE_AFTER_US, QueuePosition, WaiterRank};
 use lockgate_core::value::{GrantKind, LockValue, NewValue};
 
 enum KeyOutcome {
@@ -54,10 +54,17 @@ impl QuorumKey<'_> {
     /// Acquires the lock if it is free, and leaves it unchanged otherwise.
     async fn acquire_if_free(&mut self, input: &AcquireAllInput<'_>, is_rule_key: bool) -> Result<KeyOutcome> {
         let next = LockWrite::Fenced(input.value, Lease::LockMs(input.lease_ms));
+        let shared = &self.quorum.shared;
+        // The call ranks behind all waiters but those that a freeze holds back.
+        let rank = shared.freezes.allowed_level(&self.key_guard.key).map_or(WaiterRank::LAST, |level| {
+            let position = QueuePosition { arrival_us: shared.turns.clock.now_us(), first_call_id: input.value.call };
+            WaiterRank::new(level, position, ALLOWED_PROMOTE_AFTER_US)
+        });
         // If a waiter is queued for the key, that waiter goes first, so read the key without writing.
-        let next = self.key_guard.state().best_local_waiter.is_none().then_some(&next);
-        // So does any waiter of another node.
-        let turn = Turn::keeping(Some(WaiterRank::LAST), self.key_guard.state().best_local_waiter.as_ref());
+        let is_first = self.key_guard.state().best_local_waiter.as_ref().is_none_or(|best| rank < best.offer.rank);
+        let next = is_first.then_some(&next);
+        // So does a waiter of another node.
+        let turn = Turn::keeping(Some(rank), self.key_guard.state().best_local_waiter.as_ref());
         let result = self.end_hold_and_write(TargetHold::FreeKey, is_rule_key, next, next.map(|_| turn)).await;
         if let Some(grant) = result.grant {
             let lock = AcquiredLock { grant, is_new: true, previous_value: None };

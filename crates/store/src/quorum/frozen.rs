@@ -1,4 +1,4 @@
-//! Frozen locks on a quorum. No ballot is sent for a new grant, and no waiter is offered the lock.
+//! Frozen locks on a quorum. No ballot is sent for a call that a freeze holds back, and no such waiter is offered the lock.
 
 use super::round::QuorumCaller;
 use crate::error::Result;
@@ -19,7 +19,7 @@ impl QuorumCaller {
         attempt: &AcquireAttempt,
     ) -> Result<Option<HeldLock>> {
         self.shared.freezes.wait_until_loaded().await;
-        if !self.shared.freezes.is_frozen(input.key) {
+        if !self.shared.freezes.holds_back(input.key, attempt.priority) {
             return Ok(None);
         }
         let is_set_nx = attempt.value_spec.is_set_nx();
@@ -32,10 +32,16 @@ impl QuorumCaller {
         };
         let hold = holder.as_ref().and_then(|holder| LockValue::parse(&holder.value)).filter(|hold| !hold.is_claim);
         let is_repeat = !is_set_nx && hold.is_some_and(|hold| hold.owner == attempt.value_spec.display_owner());
-        Ok((!is_repeat).then(frozen_placeholder))
+        Ok(match holder {
+            _ if !is_repeat => Some(frozen_placeholder()),
+            holder => holder.filter(|_| !attempt.may_repeat),
+        })
     }
 
-    pub(super) fn without_waiters_if_frozen<'a>(&self, input: &GrantInput<'a>) -> GrantInput<'a> {
-        if self.shared.freezes.is_frozen(input.key) { GrantInput { offered_waiters: &[], ..*input } } else { *input }
+    /// The waiters that a freeze allows rank first.
+    pub(super) fn without_frozen_waiters<'a>(&self, input: &GrantInput<'a>) -> GrantInput<'a> {
+        let min_level = self.shared.freezes.min_level(input.key);
+        let allowed = input.offered_waiters.iter().take_while(|waiter| waiter.priority.number() >= min_level).count();
+        GrantInput { offered_waiters: &input.offered_waiters[..allowed], ..*input }
     }
 }

@@ -36,29 +36,35 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
             if let Some(refusal) = self.frozen_refusal(input, attempt).await? {
                 return Ok(AcquireScriptReply::Refused(refusal, None, arrival_us));
             }
-            QuorumKey::new(self, input.key).await?.acquire(input, attempt, arrival_us).await
+            QuorumKey::new(self, input.key)
+                .await?
+                .acquire(&self.without_frozen_waiters(input), attempt, arrival_us)
+                .await
         })
     }
 
     fn hand_over(self, input: &'a GrantInput<'a>, task: &'a HandOverTask) -> BoxedResult<'a, HandOverScriptReply> {
         Box::pin(async move {
-            let replacement = match (task, self.shared.freezes.is_frozen(input.key)) {
-                (HandOverTask::Check, true) => {
+            let freezes = &self.shared.freezes;
+            let allowed = self.without_frozen_waiters(input);
+            let replacement = match task {
+                HandOverTask::Check if allowed.offered_waiters.is_empty() && freezes.is_frozen(input.key) => {
                     let best = input.offered_waiters.first().map(|waiter| waiter.call);
                     return Ok(HandOverScriptReply::StillHeld(frozen_placeholder(), best));
                 }
-                (HandOverTask::Confirm { claim, .. }, true) => Some(HandOverTask::Undo(claim.clone())),
+                HandOverTask::Confirm { claim, offer } if freezes.holds_back(input.key, offer.priority) => {
+                    Some(HandOverTask::Undo(claim.clone()))
+                }
                 _ => self.shared.fences.undo_task_for_stale_claim(task),
             };
             let task = replacement.as_ref().unwrap_or(task);
-            let input = self.without_waiters_if_frozen(input);
-            QuorumKey::new(self, input.key).await?.hand_over(&input, task).await
+            QuorumKey::new(self, input.key).await?.hand_over(&allowed, task).await
         })
     }
 
     fn release(self, input: &'a GrantInput<'a>, hold: HoldFilter<'a>) -> BoxedResult<'a, ReleaseScriptReply> {
         Box::pin(async move {
-            QuorumKey::new(self, input.key).await?.release(&self.without_waiters_if_frozen(input), hold).await
+            QuorumKey::new(self, input.key).await?.release(&self.without_frozen_waiters(input), hold).await
         })
     }
 

@@ -14,7 +14,7 @@ const LUA_FILES: &[(&str, &str)] = files! {
     "hand_over.lua" "import.lua" "key_state.lua" "lead.lua" "look.lua" "may_batch.lua" "may_change.lua" "number.lua"
     "numbered.lua" "permissions.lua"
     "probe.lua" "read.lua" "read_group.lua" "ready.lua" "release.lua" "release_shared.lua" "renew.lua" "replace.lua" "restore.lua" "roster.lua" "set_nx.lua"
-    "stop_on_redis_6.lua" "swap.lua" "transfer.lua" "undo.lua"
+    "stop_on_redis_6.lua" "swap.lua" "transfer.lua" "undo.lua" "version.lua"
     "lib/acquire.lua" "lib/admit.lua" "lib/batch_call.lua" "lib/caller.lua" "lib/clock.lua" "lib/epoch.lua" "lib/fence.lua" "lib/grant.lua" "lib/group.lua" "lib/group_hold.lua"
     "lib/hand_over.lua" "lib/holder.lua" "lib/join.lua" "lib/key_hold.lua" "lib/lock.lua" "lib/number.lua" "lib/queue.lua" "lib/release.lua" "lib/set_nx.lua"
     "lib/snapshot.lua" "lib/turns.lua" "lib/value.lua"

@@ -124,6 +124,7 @@ script!("Releases a hold in any mode and admits waiters atomically.", RELEASE_SH
 script!("Reads shared or counted holds.", READ_GROUP, "read_group.lua", Reads);
 script!("Prepares the keys that a guard of a shared or counted hold watches.", GUARD, "guard.lua", Reads);
 script!("Replaces the stored freezes.", SWAP, "swap.lua", Writes);
+script!("Raises the highest version that has asked for a lock.", VERSION, "version.lua", Writes);
 script!("Runs several acquires and releases.", BATCH, "batch.lua", Writes);
 script!("Checks whether the user may run batches.", MAY_BATCH, "may_batch.lua", Reads);
 script!("Sets the holder's lease.", EXTEND, "extend.lua", Writes);

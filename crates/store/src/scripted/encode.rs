@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::companion::{KeyLayout, QUEUE_KEY_PREFIX};
 use crate::error::{Result, unexpected_reply};
 use crate::fences::FenceAllocator;
+use crate::freezes::Freezes;
 use crate::group::{GroupArgs, group_keys};
 use crate::import::ImportedLock;
 use crate::lease::Lease;
@@ -26,8 +27,8 @@ const BUFFER_BYTES_PER_LOCK_CALL: usize = 256;
 /// What this node knows of a lock when it sends a script.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct KnownLockState {
-    /// The script must grant nothing new.
-    pub is_frozen: bool,
+    /// The script must grant nothing new to a call whose priority has a lower number.
+    pub min_level: u8,
     /// The lock may have shared or counted holds or waiters, so the script needs the keys of its group.
     pub may_have_group: bool,
 }
@@ -63,7 +64,7 @@ impl ScriptEncoder {
         } else {
             (&script::ACQUIRE, None)
         };
-        let mut args = self.common_grant_args(input, group_owner, known.is_frozen);
+        let mut args = self.common_grant_args(input, group_owner, known.min_level);
         self.push_value_and_lease(&mut args, attempt, input.context);
         args.push_with(|out| write_queue_position(out, attempt, input.is_rule_key));
         push_offered_waiters(&mut args, input.offered_waiters);
@@ -84,7 +85,7 @@ impl ScriptEncoder {
             HandOverTask::Undo(value) if !mode_of(value).is_exclusive() => owner_of(value),
             _ => b"",
         };
-        let mut args = self.common_grant_args(input, known.may_have_group.then_some(undone_owner), known.is_frozen);
+        let mut args = self.common_grant_args(input, known.may_have_group.then_some(undone_owner), known.min_level);
         let mut confirmed = None;
         match self.fences.undo_task_for_stale_claim(task).as_ref().unwrap_or(task) {
             HandOverTask::Check | HandOverTask::Verify(_) => args.push_all(&[b"", b"", b"", b"", b""]),
@@ -122,7 +123,7 @@ impl ScriptEncoder {
         known: KnownLockState,
     ) -> (&'static Script, ScriptArgs) {
         let group_owner = known.may_have_group.then_some(hold.0.unwrap_or_default());
-        let mut args = self.common_grant_args(input, group_owner, known.is_frozen);
+        let mut args = self.common_grant_args(input, group_owner, known.min_level);
         push_release_conditions(&mut args, hold, input.is_rule_key);
         if known.may_have_group {
             args.push_number(admissible_count(input.offered_waiters));
@@ -151,7 +152,7 @@ impl ScriptEncoder {
             });
         }
         args.push(&self.key_layout().fence_counter_key(calls[0].key));
-        self.push_script_context(&mut args, context, false);
+        self.push_script_context(&mut args, context, 0);
         args.push_with(|out| out.extend(calls_with_values().map(letter_of)));
         args.push_with(|out| write_batch_lines(out, calls_with_values()));
         for (&BatchScriptCall { operation, is_rule_key, .. }, released) in calls_with_values() {
@@ -167,7 +168,12 @@ impl ScriptEncoder {
     }
 
     /// Encodes the arguments of `lua/acquire_all.lua`. `input.keys` must not be empty.
-    pub fn encode_acquire_all(&self, input: &AcquireAllInput<'_>, min_trusted_fence: u64) -> ScriptArgs {
+    pub fn encode_acquire_all(
+        &self,
+        input: &AcquireAllInput<'_>,
+        min_trusted_fence: u64,
+        freezes: &Freezes,
+    ) -> ScriptArgs {
         let AcquireAllInput { keys, value, lease_ms, .. } = *input;
         let mut args = ScriptArgs::with_capacity(2 * keys.len() + 1, BUFFER_BYTES_PER_LOCK_CALL * keys.len());
         for key in keys {
@@ -190,6 +196,9 @@ impl ScriptEncoder {
             let fence = input.current_holds.iter().find(|(held, _)| *held == key).map(|(_, fence)| fence.0);
             args.push_optional(fence.filter(|fence| *fence < min_trusted_fence));
         }
+        args.push_with(|out| {
+            out.extend(keys.iter().map(|key| b'0' + freezes.allowed_level(key).map_or(0, PriorityLevel::number)))
+        });
         args
     }
 
@@ -231,7 +240,7 @@ impl ScriptEncoder {
 
     /// Encodes the keys and leading arguments of a script that can grant one lock to a waiter. With a `group_owner`, the keys include those of
     /// the lock's group.
-    fn common_grant_args(&self, input: &GrantInput<'_>, group_owner: Option<&[u8]>, is_frozen: bool) -> ScriptArgs {
+    fn common_grant_args(&self, input: &GrantInput<'_>, group_owner: Option<&[u8]>, min_level: u8) -> ScriptArgs {
         let key = input.key;
         let layout = self.key_layout();
         let counter = layout.fence_counter_key(key);
@@ -240,12 +249,12 @@ impl ScriptEncoder {
             Some([holds, guard]) => ScriptArgs::new(&[&key.name, &counter, &queue, &holds, &guard], &[]),
             None => ScriptArgs::new(&[&key.name, &counter, &queue], &[]),
         };
-        self.push_script_context(&mut args, input.context, is_frozen);
+        self.push_script_context(&mut args, input.context, min_level);
         args
     }
 
     /// Pushes the lowest fence that may be issued, and the context that `lua/lib/lock.lua` describes.
-    fn push_script_context(&self, args: &mut ScriptArgs, context: ScriptContext, is_frozen: bool) {
+    fn push_script_context(&self, args: &mut ScriptArgs, context: ScriptContext, min_level: u8) {
         let ScriptContext {
             sent_at_us,
             attempts_known_until_us,
@@ -258,7 +267,7 @@ impl ScriptEncoder {
             let mut fields = FieldWriter(out);
             fields.append_number(self.fences.failover_offset_us()).end_field();
             fields.append_optional(self.clock_estimate_us()).end_field();
-            fields.append(if is_frozen { b"1" } else { b"0" }).end_field();
+            fields.append(&[b'0' + min_level]).end_field();
             fields.append(self.node.as_bytes()).end_field();
             fields.append_number(sent_at_us).end_field();
             fields.append_number(longest_wait_ms + QUEUE_TTL_MARGIN_MS).end_field();
@@ -381,7 +390,8 @@ fn write_rank(out: &mut Vec<u8>, attempt: &AcquireAttempt, is_rule_key: bool) {
         rank::priority_rank_parts(attempt.priority, promote_after_us);
     let mut fields = FieldWriter(out);
     let accepts_any_value = is_rule_key || attempt.value_spec.is_set_nx();
-    fields.append_optional(arrival_us).end_field().append_number(accepts_any_value.into()).end_field();
+    let flags = u64::from(accepts_any_value) + if attempt.may_repeat { 0 } else { 2 };
+    fields.append_optional(arrival_us).end_field().append_number(flags).end_field();
     fields.append_number(tier.into()).end_field().append_number(head_start_us).end_field();
     fields.append_number(levels_below_critical.into()).append_padded(first_call_id.0, rank::CALL_ID_DIGITS);
 }

@@ -9,6 +9,7 @@ use super::encode::{KnownLockState, ScriptEncoder, extend_script_args, read_hold
 use super::form::RequestForm;
 use super::runner::{Access, ScriptRunner, SendConditions, abandoned_error};
 use crate::error::{Result, StoreError};
+use crate::freezes::NO_LEVEL;
 use crate::group::{HoldSelection, LockHolds, asks_for_group_keys, shows_group};
 use crate::lease_registry::Receipt;
 use crate::lock_store::LockStore;
@@ -120,7 +121,7 @@ impl<'a> LockStore<'a> for &'a ScriptedStore<'_> {
             if is_guarded {
                 return Err(CallError::Unavailable("a restart guard has begun".into()).into());
             }
-            let args = self.encoder.encode_acquire_all(input, conditions.min_trusted_fence);
+            let args = self.encoder.encode_acquire_all(input, conditions.min_trusted_fence, &self.runner.freezes);
             Ok((&*script::ACQUIRE_ALL, args))
         };
         let outcome = self.runner.run_admitted(self.caller, (first, Access::GuardedGrant), encode).await;
@@ -265,7 +266,8 @@ impl ScriptedStore<'_> {
         let leases = &self.runner.leases;
         let is_stopped = |spec: &ValueSpec| !spec.is_set_nx() || leases.may_guard_library_lock(input.key);
         let is_guarded = leases.may_be_guarded(input.key) && candidates(input, caller).any(is_stopped);
-        KnownLockState { is_frozen: is_guarded || self.runner.freezes.is_frozen(input.key), may_have_group }
+        let min_level = if is_guarded { NO_LEVEL } else { self.runner.freezes.min_level(input.key) };
+        KnownLockState { min_level, may_have_group }
     }
 
     /// The access of a script that asks for these holds.

@@ -18,7 +18,7 @@ pub enum AuditEvent {
     /// `LOCK.CANCEL` ended an owner's wait.
     Cancelled { key: LockKey, owner: Vec<u8> },
     /// `LOCK.FREEZE` stopped new grants.
-    Frozen { db: Db, pattern: Vec<u8>, reason: Vec<u8>, ttl_ms: Option<u64> },
+    Frozen { db: Db, pattern: Vec<u8>, reason: Vec<u8>, ttl_ms: Option<u64>, allowed_level: Option<PriorityLevel> },
     /// `LOCK.THAW` ended a freeze.
     Thawed { db: Db, pattern: Vec<u8> },
     /// `LOCK.FORGET` removed a detected family.
@@ -52,9 +52,12 @@ impl AuditEvent {
                 ("promoted", merge_json_objects(waiter_json_fields(key, owner), json!({ "priority": level.name() })))
             }
             AuditEvent::Cancelled { key, owner } => ("cancelled", waiter_json_fields(key, owner)),
-            AuditEvent::Frozen { db, pattern, reason, ttl_ms } => (
+            AuditEvent::Frozen { db, pattern, reason, ttl_ms, allowed_level } => (
                 "frozen",
-                json!({ "db": db, "match": bytes_to_json(pattern), "reason": bytes_to_json(reason), "ttl_ms": ttl_ms }),
+                json!({
+                    "db": db, "match": bytes_to_json(pattern), "reason": bytes_to_json(reason), "ttl_ms": ttl_ms,
+                    "allow": allowed_level.map(PriorityLevel::name),
+                }),
             ),
             AuditEvent::Thawed { db, pattern } => ("thawed", json!({ "db": db, "match": bytes_to_json(pattern) })),
             AuditEvent::Forgotten { db, family } => ("forgotten", json!({ "db": db, "match": bytes_to_json(family) })),

@@ -29,6 +29,8 @@ pub enum LockCallOutcome {
     /// The wait was cancelled, released, unblocked or replaced by a newer request of the same owner, or the client disconnected.
     Cancelled,
     Failed,
+    /// A call with a higher version has asked for the lock. Totals count it as cancelled.
+    Superseded,
 }
 
 /// Who was granted a lock while its former holder was still working.
@@ -85,6 +87,7 @@ impl LockEventKind<'_> {
             LockEventKind::Acquired { .. } => "acquired",
             LockEventKind::Ended { outcome: LockCallOutcome::TimedOut, .. } => "timeout",
             LockEventKind::Ended { outcome: LockCallOutcome::Cancelled, may_wait: true, .. } => "cancelled",
+            LockEventKind::Ended { outcome: LockCallOutcome::Superseded, may_wait: true, .. } => "superseded",
             LockEventKind::Requested { .. } | LockEventKind::Ended { .. } | LockEventKind::Denied { .. } => {
                 return None;
             }

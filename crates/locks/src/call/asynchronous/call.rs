@@ -1,10 +1,14 @@
-//! One `ASYNC` call. It has a future only while it has something to do, so that a waiting call takes little memory.
+//! One `ASYNC` call. It has a future only while it has something to do, so that a waiting call takes little memory. A
+//! `LOCK.ACQUIREANY` keeps its future.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::slice;
 use std::sync::Arc;
+use std::task::Poll;
 
+use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::locks::Grant;
@@ -14,6 +18,7 @@ use lockgate_resp::commands::lock_args::AcquireArgs;
 
 use super::limits::Reservation;
 use crate::call::acquire::{AcquireCall, Acquirer};
+use crate::call::acquire_any::{AcquireAnyCall, with_key};
 use crate::call::stage::CallStage;
 use crate::call::wait_state::SuspendedWaiter;
 use crate::call::waiter::{WaitContext, Waiter};
@@ -31,10 +36,35 @@ pub struct CallContext {
     pub ctx: Context,
 }
 
+pub enum CallKeys {
+    One(LockKey),
+    Any(Box<AlternativeKeys>),
+}
+
+pub struct AlternativeKeys {
+    named: Box<[LockKey]>,
+    /// The same with the granted key first.
+    reordered: OnceCell<Box<[LockKey]>>,
+}
+
+impl CallKeys {
+    pub fn any(named: Box<[LockKey]>) -> Self {
+        CallKeys::Any(Box::new(AlternativeKeys { named, reordered: OnceCell::new() }))
+    }
+
+    /// The first is the granted one, if there is one.
+    pub fn as_slice(&self) -> &[LockKey] {
+        match self {
+            CallKeys::One(key) => slice::from_ref(key),
+            CallKeys::Any(keys) => keys.reordered.get().unwrap_or(&keys.named),
+        }
+    }
+}
+
 /// A call from its arrival until its outcome is delivered. Dropping it before its end counts it as cancelled.
 pub struct AsyncCall {
     pub context: Rc<CallContext>,
-    pub key: LockKey,
+    pub keys: CallKeys,
     pub args: AcquireArgs,
     pub reservation: Reservation,
     arrived_at: MonotonicTime,
@@ -70,26 +100,59 @@ pub struct RecordedGrant {
 impl AsyncCall {
     pub fn new(
         context: Rc<CallContext>,
-        key: LockKey,
+        keys: CallKeys,
         args: AcquireArgs,
         reservation: Reservation,
         arrived_at: MonotonicTime,
     ) -> Rc<Self> {
+        let key = &keys.as_slice()[0];
         let rule_pattern = context.acquirer.node.settings.lock_keys.matching_pattern(&key.name, &context.ctx.user);
-        let call = AsyncCall { context, key, args, reservation, arrived_at, rule_pattern, has_ended: Cell::new(false) };
+        let call =
+            AsyncCall { context, keys, args, reservation, arrived_at, rule_pattern, has_ended: Cell::new(false) };
         if call.as_acquire().is_tracked() {
             call.context.acquirer.stream.track(&call.context.acquirer.node.clock, call.tracked_request()).suspend();
         }
         Rc::new(call)
     }
 
+    /// The key of the call's outcome.
+    pub fn key(&self) -> &LockKey {
+        &self.keys.as_slice()[0]
+    }
+
     /// Runs the call until it only waits. `ctx` keeps its first attempt in order with the client's other commands.
     pub async fn start(self: Rc<Self>, ctx: Context, stage: CallStage) -> Progress {
+        if let CallKeys::Any(_) = self.keys {
+            let is_queued = Rc::new(Cell::new(false));
+            let mut running = self.run_any(ctx, is_queued.clone()).boxed_local();
+            let ended = poll_fn(|cx| match running.poll_unpin(cx) {
+                Poll::Pending if is_queued.get() => Poll::Ready(None),
+                polled => polled.map(Some),
+            });
+            return ended.await.unwrap_or(Progress::Running(running));
+        }
         let entered = AcquireCall { ctx: &ctx, ..self.as_acquire() }.enter_queue(stage).await;
         match entered {
             Ok(waiter) => self.run(&ctx, waiter).await,
             Err(error) => Progress::Ended(self.fail(error)),
         }
+    }
+
+    async fn run_any(self: Rc<Self>, ctx: Context, is_queued: Rc<Cell<bool>>) -> Progress {
+        let CallKeys::Any(keys) = &self.keys else { unreachable!("only a `LOCK.ACQUIREANY` runs this") };
+        let first = AcquireCall { ctx: &ctx, ..self.as_acquire() };
+        let deadline = self.arrived_at.plus_ms(first.acquirer.node.settings.cap_wait_ms(self.args.wait_ms));
+        // The outcome undoes its grant if the client never reads it.
+        let choice = AcquireAnyCall::new(first, &keys.named, &|| true).reporting_to(&is_queued).run().await;
+        Progress::Ended(match choice {
+            Ok(Some(choice)) => {
+                keys.reordered.get_or_init(|| choice.reorder(&keys.named));
+                self.conclude(&choice.lease, Some(deadline), Some(choice.answer)).await
+            }
+            Ok(None) if self.record_result(&Ok(LockReply::Nil)) >= deadline => CallEnd::TimedOut,
+            Ok(None) => CallEnd::Cancelled,
+            Err(error) => self.fail(error),
+        })
     }
 
     async fn run(self: &Rc<Self>, ctx: &Context, mut waiter: Waiter) -> Progress {
@@ -139,15 +202,16 @@ impl AsyncCall {
 
     /// The reply to a call that is granted at once.
     pub fn grant_reply(&self, RecordedGrant { grant, is_new, lease_ms, .. }: &RecordedGrant) -> LockReply {
-        match self.args.reports_ttl {
+        let reply = match self.args.reports_ttl {
             true => array([integer(grant.fence.0), integer(self.as_acquire().granted_ms(*lease_ms, grant, *is_new))]),
             false => integer(grant.fence.0),
-        }
+        };
+        if let CallKeys::Any(_) = self.keys { with_key(self.key(), reply) } else { reply }
     }
 
     /// The latest lease of `grant` that this node knows of. `None` if it has seen the hold end.
     pub fn recorded_lease(&self, grant: &Grant) -> Option<RecordedLease> {
-        let hold = self.context.acquirer.holds.table().open_hold(&self.key.for_value(&grant.value))?;
+        let hold = self.context.acquirer.holds.table().open_hold(&self.key().for_value(&grant.value))?;
         hold.lease().filter(|_| hold.id.fence() == Some(grant.fence))
     }
 
@@ -163,13 +227,13 @@ impl AsyncCall {
         let now = acquirer.node.clock.now();
         self.has_ended.set(true);
         self.as_acquire().report_result(self.resume_tracking(), result, now);
-        acquirer.admission.record_denial(ctx, Some(&self.key), result);
+        acquirer.admission.record_denial(ctx, Some(self.key()), result);
         now
     }
 
     fn as_acquire(&self) -> AcquireCall<'_> {
         let CallContext { acquirer, ctx } = &*self.context;
-        AcquireCall { acquirer, ctx, key: &self.key, args: &self.args, arrived_at: self.arrived_at }
+        AcquireCall { acquirer, ctx, key: self.key(), args: &self.args, arrived_at: self.arrived_at }
     }
 
     fn resume_tracking(&self) -> Option<CallTracker<'_>> {
@@ -179,7 +243,7 @@ impl AsyncCall {
 
     fn tracked_request(&self) -> TrackedCall<'_> {
         TrackedCall {
-            keys: slice::from_ref(&self.key),
+            keys: self.keys.as_slice(),
             owner: self.args.owner.as_bytes(),
             is_library: false,
             client: self.context.ctx.client_identity(),
@@ -217,8 +281,8 @@ impl Suspended {
     }
 
     fn take_waiter(&mut self) -> Option<Waiter> {
-        let AsyncCall { context, key, args, .. } = &*self.call;
-        Some(Waiter::resume(&context.acquirer.waiters, self.waiter.take()?, key, args, &context.ctx))
+        let AsyncCall { context, args, .. } = &*self.call;
+        Some(Waiter::resume(&context.acquirer.waiters, self.waiter.take()?, self.call.key(), args, &context.ctx))
     }
 }
 

@@ -14,23 +14,26 @@ use futures_util::FutureExt;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_node::error::LockError;
 use lockgate_node::reply::{CallResult, LockReply};
-use lockgate_resp::commands::lock_args::AcquireArgs;
+use lockgate_resp::commands::lock_args::{AcquireAnyArgs, AcquireArgs};
 use lockgate_telemetry::panic_guard::restart_on_panic;
 use slab::Slab;
 use tokio::sync::Notify;
 use tokio::time::Sleep;
 
-use super::call::{AsyncCall, CallContext, CallEnd, Progress};
+use super::call::{AsyncCall, CallContext, CallEnd, CallKeys, Progress};
 use super::limits::{AsyncMemory, Usage};
 use super::outcome::Outcome;
 use super::ready_list::ReadyList;
 use crate::call::acquire::Acquirer;
+use crate::call::acquire_any::lock_keys;
 use crate::call::stage::CallStage;
 use crate::context::RequestContext;
 use crate::renewal::KeepaliveLocks;
 
 /// A call that is neither granted nor refused within this time is answered with 0, so that the replies behind it can go out.
 const FIRST_ANSWER_TIMEOUT_MS: u64 = 1000;
+/// What each further key of a `LOCK.ACQUIREANY` counts against the memory limit, for its future and its entry in a queue.
+const ALTERNATIVE_BYTES: usize = 2048;
 /// How many calls are resumed before the worker's other tasks get a turn.
 const CALLS_PER_TURN: usize = 128;
 /// A reply to `LOCK.POLL` ends with the outcome that reaches this size, as the limits count it. The next reply has the rest.
@@ -145,14 +148,16 @@ impl AsyncCalls {
         LockReply::Array(maps)
     }
 
-    /// Ends each waiting call for whose key `error_for` has an error.
-    pub fn fail_calls(&self, error_for: impl Fn(&LockKey) -> Option<LockError>) {
+    /// Ends each waiting call for one of whose keys `error_for` has an error. It is also told whether the call is a `LOCK.ACQUIREANY`.
+    pub fn fail_calls(&self, error_for: impl Fn(&LockKey, bool) -> Option<LockError>) {
+        let error_of =
+            |keys: &CallKeys| keys.as_slice().iter().find_map(|key| error_for(key, matches!(keys, CallKeys::Any(_))));
         let failed: Vec<_> = self
             .calls
             .borrow()
             .calls
             .iter()
-            .filter_map(|(index, (call, _))| Some((index, error_for(&call.key)?)))
+            .filter_map(|(index, (call, _))| Some((index, error_of(&call.keys)?)))
             .collect();
         for (index, error) in failed {
             let Some((call, progress)) = self.calls.borrow_mut().remove(index) else { continue };
@@ -171,14 +176,38 @@ impl AsyncCalls {
         stage: CallStage,
         is_connected: impl Fn() -> bool,
     ) -> CallResult {
+        self.run_call(ctx, CallKeys::One(key), args, stage, &is_connected).await
+    }
+
+    /// Like [`Self::acquire`], for `LOCK.ACQUIREANY`.
+    pub async fn acquire_any(
+        &self,
+        ctx: &RequestContext,
+        args: Box<AcquireAnyArgs>,
+        stage: CallStage,
+        is_connected: impl Fn() -> bool,
+    ) -> CallResult {
+        self.run_call(ctx, CallKeys::any(lock_keys(ctx, &args)), args.acquire, stage, &is_connected).await
+    }
+
+    async fn run_call(
+        &self,
+        ctx: &RequestContext,
+        keys: CallKeys,
+        args: AcquireArgs,
+        stage: CallStage,
+        is_connected: &dyn Fn() -> bool,
+    ) -> CallResult {
         let clock = &self.acquirer.node.clock;
         if let CallStage::Refused(error) = stage {
             let result = Err(*error);
-            self.acquirer.admission.record_denial(ctx, Some(&key), &result);
+            self.acquirer.admission.record_denial(ctx, keys.as_slice().first(), &result);
             return result;
         }
-        let reservation = self.usage.reserve(key.name.len() + args.owner.as_bytes().len() + args.meta.len());
-        let call = AsyncCall::new(self.shared_context(ctx), key, args, reservation, stage.started_at(clock));
+        let key_bytes: usize = keys.as_slice().iter().map(|key| key.name.len()).sum();
+        let further_bytes = (keys.as_slice().len() - 1) * ALTERNATIVE_BYTES;
+        let reservation = self.usage.reserve(key_bytes + further_bytes + args.owner.as_bytes().len() + args.meta.len());
+        let call = AsyncCall::new(self.shared_context(ctx), keys, args, reservation, stage.started_at(clock));
         let mut running = call.clone().start(ctx.clone(), stage).boxed_local();
         let progress = tokio::select! {
             biased;
@@ -242,7 +271,7 @@ impl AsyncCalls {
         let Some((call, progress)) = self.calls.borrow_mut().remove(index) else { return };
         // A panic must end the call with an outcome, or its client would wait forever.
         let progress = catch_unwind(AssertUnwindSafe(|| self.advance(index, progress)))
-            .unwrap_or_else(|_| Progress::Ended(call.fail(LockError::QueueAborted(call.key.clone()))));
+            .unwrap_or_else(|_| Progress::Ended(call.fail(LockError::QueueAborted(call.key().clone()))));
         if let Progress::Ended(end) = progress {
             self.add_outcome(Outcome::of_call(call, end));
         } else {
@@ -287,7 +316,7 @@ async fn run_calls(connection: &Weak<AsyncCalls>, acquirer: &Acquirer) {
             () = until_changed => {}
             found = acquirer.admission.node.compatibility.wait_until_incompatible(), if is_busy => {
                 let error = LockError::Incompatible(found.into());
-                connection.upgrade().inspect(|calls| calls.fail_calls(|_| Some(error.clone())));
+                connection.upgrade().inspect(|calls| calls.fail_calls(|_, _| Some(error.clone())));
             }
         }
         if let Some(calls) = connection.upgrade().filter(|calls| !calls.has_waiting_call()) {

@@ -47,7 +47,7 @@ impl Outcome {
                 };
                 let fence = granted.as_ref().map(|granted| granted.grant.fence);
                 let ttl_ms = granted.map(|granted| remaining_lease_ms(call, &granted));
-                outcome_map(event, &call.key.name, &call.args.owner, fence, ttl_ms, reason.as_deref())
+                outcome_map(event, &call.key().name, &call.args.owner, fence, ttl_ms, reason.as_deref())
             }
             Outcome::Lost(LostLock { key, owner, fence, reason }, _) => {
                 outcome_map("lost", &key, &owner, Some(fence), None, Some(reason))
@@ -80,7 +80,7 @@ fn remaining_lease_ms(call: &AsyncCall, granted: &RecordedGrant) -> u64 {
     let value = &granted.grant.value;
     let now = acquirer.node.clock.now();
     let Some(lease) = call.recorded_lease(&granted.grant) else { return 0 };
-    let hold_key = call.key.for_value(value);
+    let hold_key = call.key().for_value(value);
     let first_left_us = granted.earliest_start.plus_ms(granted.lease_ms).micros_since(now);
     let left_us = if Some(lease) == granted.first_lease {
         first_left_us
@@ -94,7 +94,7 @@ fn remaining_lease_ms(call: &AsyncCall, granted: &RecordedGrant) -> u64 {
         // An extension is recorded when its reply comes. It may have begun as early as the grant, or belong to the previous holder.
         lease.end.micros_since(now).saturating_sub(now.micros_since(granted.earliest_start)).min(first_left_us)
     };
-    (left_us / 1000).min(acquirer.holds.remaining_hold_ms(&call.key, &ctx.user, value).unwrap_or(u64::MAX))
+    (left_us / 1000).min(acquirer.holds.remaining_hold_ms(call.key(), &ctx.user, value).unwrap_or(u64::MAX))
 }
 
 impl Drop for EndedCall {
@@ -103,7 +103,7 @@ impl Drop for EndedCall {
             return;
         };
         let CallContext { acquirer, ctx } = &*self.call.context;
-        let hold_key = self.call.key.for_value(&grant.value);
+        let hold_key = self.call.key().for_value(&grant.value);
         ctx.keepalives.stop_renewing_grant(&acquirer.keepalives, &hold_key, &grant.value);
         // The owner may have repeated, resumed or extended the hold elsewhere. The undo then finds another value, and the hold goes on.
         let hold = acquirer.holds.table().open_hold(&hold_key);
@@ -111,6 +111,6 @@ impl Drop for EndedCall {
             let ended = Ended::of_value(EndCause::Disconnected, &grant.value);
             acquirer.holds.apply(&hold_key, HoldChange::Ended(ended), acquirer.node.clock.now());
         }
-        acquirer.queue_driver.undo_grant(&self.call.key, grant.value, lease_ms, &ctx.service_link);
+        acquirer.queue_driver.undo_grant(self.call.key(), grant.value, lease_ms, &ctx.service_link);
     }
 }

@@ -20,6 +20,7 @@ impl WaitQueue {
     pub(super) fn on_acquire(&mut self, request: AcquireRequest, now: MonotonicTime) {
         let id = request.call;
         self.calls.insert(request, now);
+        self.update_allowance(id);
         if !self.calls[id].is_deferred() {
             self.send_acquire_attempt(id, now);
         }
@@ -51,7 +52,7 @@ impl WaitQueue {
         let rank_input = RankInput {
             first_call_id: position.map_or(id, |position| position.first_call_id),
             arrival_us: position.map(|position| position.arrival_us),
-            promote_after_us: self.settings.promote_after_us,
+            promote_after_us: call.promote_after_us(self.settings.promote_after_us),
             may_queue: call.may_queue(),
             claim_ms: call.claim_ms(&self.settings),
         };
@@ -107,6 +108,7 @@ impl WaitQueue {
                 }
                 self.key_state.record_lease_from_attempt(observed_lock.remaining_ms, now);
                 self.record_holder(&observed_lock, now);
+                self.end_alternative_of(observed_lock.owner, id, now);
                 self.on_attempt_refused(id, arrival_us, free_count_at_send, now);
             }
             AttemptOutcome::Conflict(error) => {

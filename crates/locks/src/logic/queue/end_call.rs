@@ -92,6 +92,29 @@ impl WaitQueue {
         }
     }
 
+    /// Ends the waits of lower versions. A call whose script is in flight may be the holder's, so its caller decides after the reply.
+    pub(super) fn on_superseded(&mut self, highest: u64, now: MonotonicTime) {
+        let is_superseded = |call: &AcquireState| {
+            call.request.version.is_some_and(|version| version < highest)
+                && !call.has_attempt_in_flight()
+                && call.queued_state().is_some_and(|in_queue| !in_queue.must_reacquire)
+        };
+        for id in self.ranked_waiters.in_order() {
+            if is_superseded(&self.calls[id]) && self.is_waiting(id) {
+                self.reject(id, AcquireResult::Superseded { highest }, now);
+            }
+        }
+    }
+
+    /// Ends the call if it is an alternative of `holder`, who has the lock through another call.
+    pub(super) fn end_alternative_of(&mut self, holder: Option<OwnerId>, id: CallId, now: MonotonicTime) {
+        let alternative = self.calls.get(id).filter(|call| call.is_pending() && call.request.alternative.is_some());
+        if alternative.is_some_and(|call| holder.map(Principal::Owner).as_ref() == Some(&call.request.caller)) {
+            self.actions.push(Action::Reply { call: id, answer: AcquireResult::LookAgain });
+            self.on_disconnect(id, now);
+        }
+    }
+
     /// Handles a release by `owner` through another node: ends the owner's calls that arrived up to `at_us`, by the upstream's clock.
     pub(super) fn on_remote_release(&mut self, owner: OwnerId, at_us: u64, now: MonotonicTime) {
         let actor = Principal::Owner(owner);

@@ -31,6 +31,14 @@ impl Principal {
     }
 }
 
+/// Marks one of the requests with which a `LOCK.ACQUIREANY` waits for each of its keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Alternative {
+    /// It stands for the whole call in the node's count of waits.
+    First,
+    Further,
+}
+
 /// One `LOCK.ACQUIRE` or `SET NX` request.
 #[derive(Debug, Clone)]
 pub struct AcquireRequest {
@@ -42,6 +50,10 @@ pub struct AcquireRequest {
     pub may_wait: bool,
     /// The wait counts in no statistic.
     pub is_standby: bool,
+    /// The version of `SUPERSEDE`.
+    pub version: Option<u64>,
+    /// An alternative never repeats a hold of its owner, and is part of no deadlock.
+    pub alternative: Option<Alternative>,
     /// How long a refused `SET NX` client keeps its queue position for its next poll, in ms; 0 for not at all.
     pub ticket_ms: u64,
     /// The maximum number of waiters on this key, if a `[[lock_keys]]` rule overrides the default.
@@ -197,6 +209,10 @@ pub enum Event {
     Abort { call: CallId, error: Arc<str> },
     /// A client cancels this owner's wait.
     Cancel(Arc<[u8]>),
+    /// A call with this version has asked for the lock, which ends the waits of lower versions.
+    Superseded(u64),
+    /// The owner will not return to the position that a call of it has left.
+    GiveUpPosition(OwnerId),
     /// Changes the priority of the waiter with this owner or `SET NX` value. Its arrival time stays the same.
     Promote { owner: Arc<[u8]>, level: PriorityLevel },
     /// A release script is about to be sent. `owner` is `None` for `LOCK.FORCE`.
@@ -273,6 +289,10 @@ pub enum AcquireResult {
     NotGranted,
     /// The key already has the maximum number of waiters.
     QueueFull { waiting: usize },
+    /// A call with this higher version has asked for the lock.
+    Superseded { highest: u64 },
+    /// An [`Alternative`] has met a hold of its owner, or has lost its grant. It keeps its position for a new request.
+    LookAgain,
     /// The upstream's error line.
     Failed(Arc<str>),
     /// The upstream was not reached, so no script of the call has run.

@@ -26,10 +26,15 @@ pub struct FastPathCall {
 }
 
 impl FastPathCall {
-    /// Returns `None` for a call that has a queue position already or may keep one after its answer, and for a standby.
+    /// Returns `None` for a call that has a queue position already or may keep one after its answer, and for one that its queue treats
+    /// differently.
     #[inline]
     pub fn new(request: &AcquireRequest, queue_id: u64, now: MonotonicTime) -> Option<FastPathCall> {
-        let needs_queue = request.ticket_ms > 0 || request.inherited_position.is_some() || request.is_standby;
+        let needs_queue = request.ticket_ms > 0
+            || request.inherited_position.is_some()
+            || request.is_standby
+            || request.version.is_some()
+            || request.alternative.is_some();
         (!needs_queue).then(|| FastPathCall {
             call: request.call,
             caller: request.caller.clone(),
@@ -91,6 +96,8 @@ impl FastPathCall {
             max_waiters_override,
             inherited_position: None,
             is_standby: false,
+            version: None,
+            alternative: None,
             deadline,
             client,
         };
@@ -153,6 +160,8 @@ mod tests {
             max_waiters_override: None,
             inherited_position: None,
             is_standby: false,
+            version: None,
+            alternative: None,
             deadline: None,
             client: None,
         }

@@ -22,7 +22,7 @@ impl WaitQueue {
     }
 
     /// Whether the upstream may have a hold of `caller` that no client knows of, and that this queue will undo.
-    pub(super) fn may_have_abandoned_hold(&self, caller: &Principal) -> bool {
+    pub fn may_have_abandoned_hold(&self, caller: &Principal) -> bool {
         let Principal::Owner(owner) = caller else { return false };
         self.calls.has_ended_call(caller) || self.scripts.is_undoing_grant(|value| owner_of(value) == owner.as_bytes())
     }
@@ -57,7 +57,7 @@ impl WaitQueue {
             self.record_holder(hold, now);
             // No script repeats a hold for a waiter.
             if !self.is_undoing_grant(&hold.value) {
-                self.make_waiter_repeat(hold.owner.as_ref(), mode_of(&hold.value));
+                self.make_waiter_repeat(hold.owner.as_ref(), mode_of(&hold.value), now);
             }
         }
     }

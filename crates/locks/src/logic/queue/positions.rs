@@ -61,6 +61,7 @@ impl WaitQueue {
     ) {
         let id = request.call;
         self.calls.insert(request, now);
+        self.update_allowance(id);
         let call = &mut self.calls[id];
         call.arrival.record_refusal(position.arrival_us);
         call.stage =
@@ -76,10 +77,35 @@ impl WaitQueue {
         let Some(id) = self.find_waiter(owner) else { return };
         self.dequeue(id);
         self.calls[id].request.priority = level;
+        self.update_allowance(id);
         self.enqueue(id);
         // This node's upstream queue entry may still have the promoted call's old rank.
         self.upstream_entry.invalidate();
         self.calls[id].promotion_epoch = self.upstream_entry.epoch();
+    }
+
+    /// Ranks the calls of `level` or higher before all others, or with `None` as usual again. The next event acts on the new order.
+    pub fn set_allowed_level(&mut self, level: Option<PriorityLevel>) {
+        if std::mem::replace(&mut self.allowed_level, level) == level || self.calls.count() == 0 {
+            return;
+        }
+        self.upstream_entry.invalidate();
+        self.check_backoff.record_progress();
+        let ids: Vec<CallId> = self.calls.iter().map(|call| call.request.call).collect();
+        for id in ids {
+            self.dequeue(id);
+            self.update_allowance(id);
+            self.calls[id].promotion_epoch = self.upstream_entry.epoch();
+            if self.calls[id].queued_state().is_some() {
+                self.enqueue(id);
+            }
+        }
+    }
+
+    /// The call must not be among the ranked waiters, because this can change its rank.
+    pub(super) fn update_allowance(&mut self, id: CallId) {
+        let call = &mut self.calls[id];
+        call.is_allowed = self.allowed_level.is_some_and(|level| call.request.priority >= level);
     }
 
     /// Answers nil to a queued polling client, and keeps its queue position for its next poll.

@@ -8,7 +8,7 @@ use lockgate_core::locks::MIN_UNIQUE_SET_NX_BYTES;
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::mode::LockMode;
 
-use super::event::Principal;
+use super::event::{Alternative, Principal};
 use super::state::AcquireState;
 use super::wait_queue::WaitQueue;
 
@@ -60,6 +60,17 @@ impl WaitQueue {
     pub fn counted_waits_ms(&self, now: MonotonicTime) -> impl Iterator<Item = u64> {
         let calls = (0..).map_while(|before| self.ranked_waiters.nth(before)).map(|(_, id)| &self.calls[id]);
         calls.filter(|call| !call.request.is_standby).map(move |call| now.micros_since(call.requested_at) / 1000)
+    }
+
+    /// How many of those waits belong to a `LOCK.ACQUIREANY` that another queue counts.
+    pub fn further_alternative_count(&self) -> usize {
+        let waiters = self.calls.iter().filter(|call| call.queued_state().is_some() && !call.request.is_standby);
+        waiters.filter(|call| call.request.alternative == Some(Alternative::Further)).count()
+    }
+
+    /// The highest version among the calls that have not ended.
+    pub fn highest_version(&self) -> Option<u64> {
+        self.calls.iter().filter(|call| call.is_pending()).filter_map(|call| call.request.version).max()
     }
 
     /// The number of calls and reserved positions, and their size in bytes without the key.
@@ -195,6 +206,8 @@ mod tests {
             max_waiters_override: None,
             inherited_position: None,
             is_standby: false,
+            version: None,
+            alternative: None,
             deadline: Some(now.plus_ms(500)),
             client: None,
         };

@@ -151,7 +151,7 @@ impl WaitQueue {
             return self.record_group(observed_lock);
         }
         let Some(named) = observed_lock.local_grantee else {
-            return self.make_waiter_reacquire(observed_lock.owner.as_ref());
+            return self.make_waiter_reacquire(observed_lock.owner.as_ref(), now);
         };
         if named.is_lock_claim {
             return self.record_lock_claim(named.call, observed_lock.value.clone(), now);
@@ -162,7 +162,7 @@ impl WaitQueue {
             if self.is_undoing_grant(&observed_lock.value) {
                 return;
             }
-            return self.make_waiter_reacquire(observed_lock.owner.as_ref());
+            return self.make_waiter_reacquire(observed_lock.owner.as_ref(), now);
         };
         let grant = Grant { fence: named.fence, value: observed_lock.value.clone() };
         let is_new = !named.is_reacquired;
@@ -187,13 +187,13 @@ impl WaitQueue {
 
     /// If `owner` got the lock through another call, possibly on another node, makes its queued call reacquire the lock with the same
     /// fence.
-    fn make_waiter_reacquire(&mut self, owner: Option<&OwnerId>) {
+    fn make_waiter_reacquire(&mut self, owner: Option<&OwnerId>, now: MonotonicTime) {
         // A shared request would downgrade a hold that another call relies on.
-        self.make_waiter_repeat(owner, LockMode::EXCLUSIVE);
+        self.make_waiter_repeat(owner, LockMode::EXCLUSIVE, now);
     }
 
     /// Makes the queued call of `owner` send its acquire script again, if it asks for `mode`.
-    pub(super) fn make_waiter_repeat(&mut self, owner: Option<&OwnerId>, mode: LockMode) {
+    pub(super) fn make_waiter_repeat(&mut self, owner: Option<&OwnerId>, mode: LockMode, now: MonotonicTime) {
         let Some(id) = owner.and_then(|owner| self.calls.queued_call_of(&Principal::Owner(owner.clone()))) else {
             return;
         };
@@ -202,6 +202,9 @@ impl WaitQueue {
             || self.calls.mode_of(id) != mode
         {
             return;
+        }
+        if self.calls[id].request.alternative.is_some() {
+            return self.end_alternative_of(owner.cloned(), id, now);
         }
         if let Some(in_queue) = self.calls[id].queued_state_mut().filter(|in_queue| !in_queue.must_reacquire) {
             in_queue.must_reacquire = true;

@@ -94,6 +94,8 @@ impl Scenario {
                 }
                 AcquireResult::NotGranted => format!("{} gets nil", name(&call)),
                 AcquireResult::QueueFull { waiting } => format!("{} gets queue full at {waiting}", name(&call)),
+                AcquireResult::Superseded { highest } => format!("{} is superseded by {highest}", name(&call)),
+                AcquireResult::LookAgain => format!("{} looks again", name(&call)),
                 AcquireResult::Failed(error) => format!("{} fails: {error}", name(&call)),
                 AcquireResult::NotSent(_) | AcquireResult::Unavailable(_) => {
                     format!("{} gets unavailable error", name(&call))
@@ -258,6 +260,8 @@ fn request(call: CallId, name: &str, priority: PriorityLevel) -> AcquireRequest 
         max_waiters_override: None,
         inherited_position: None,
         is_standby: false,
+        version: None,
+        alternative: None,
         deadline: None,
         client: None,
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use lockgate_core::domain::{CallId, MonotonicTime};
+use lockgate_core::domain::{CallId, MonotonicTime, PriorityLevel};
 use lockgate_core::locks::QueueSettings;
 use lockgate_core::locks::rank::WaiterRank;
 
@@ -22,6 +22,8 @@ pub struct WaitQueue {
     pub(super) calls: CallTable,
     /// The queued calls in rank order: exactly those whose stage is `Waiting`.
     pub(super) ranked_waiters: RankTree,
+    /// The lowest priority that is granted, during a freeze that allows one.
+    pub(super) allowed_level: Option<PriorityLevel>,
     /// The worst rank that a shared waiter has had. A registration can name it after that waiter has left.
     pub(super) last_shared_rank: Option<WaiterRank>,
     pub(super) reserved_positions: ReservedQueuePositions,
@@ -54,8 +56,8 @@ impl WaitQueue {
 
     /// Applies `event` and returns what the caller must do.
     ///
-    /// Events from the key watcher and [`Event::Shutdown`] never send a script, because their caller may have no upstream link.
-    /// [`WaitQueue::wake_at`] then requests an immediate tick, which sends the script.
+    /// Events from the key watcher, [`Event::Superseded`] and [`Event::Shutdown`] never send a script, because their caller may have no
+    /// upstream link. [`WaitQueue::wake_at`] then requests an immediate tick, which sends the script.
     pub fn handle_event(&mut self, event: Event, now: MonotonicTime) -> Vec<Action> {
         let may_send = may_send_script_after(&event);
         if resets_check_backoff(&event) {
@@ -70,6 +72,8 @@ impl WaitQueue {
             Event::Timeout(call) => self.on_timeout(call, now),
             Event::Abort { call, error } => self.on_deadlock_abort(call, error, now),
             Event::Cancel(owner) => self.on_cancel(&owner, now),
+            Event::Superseded(highest) => self.on_superseded(highest, now),
+            Event::GiveUpPosition(owner) => self.reserved_positions.remove(&Principal::Owner(owner)),
             Event::Promote { owner, level } => self.on_promote(&owner, level),
             Event::Release { owner } => {
                 let grant_input = self.build_admission_input(owner.map(Principal::Owner).as_ref(), now);
@@ -188,6 +192,7 @@ fn may_send_script_after(event: &Event) -> bool {
             | Event::Observed { .. }
             | Event::Watched
             | Event::Unwatched
+            | Event::Superseded(_)
             | Event::Shutdown
     )
 }

@@ -67,6 +67,7 @@ fn requests_about_waiters_and_deadlocks_keep_their_wire_form() {
     pin(&format!("before|3|k|{}", WaiterRank::encode(&rank)), CountWaitersAhead { key: key(), rank });
     pin("queue|3|k|5", ListWaiters { key: key(), max: 5 });
     pin("queue_clients|3|k|5", ListWaiterClients { key: key(), max: 5 });
+    pin("supersede|3|k|7", Supersede { key: key(), version: 7 });
     pin("cancel|3|k|ann", CancelWaiter { key: key(), owner: bytes("ann") });
     pin("promote|3|k|ann|2", PromoteWaiter { key: key(), owner: bytes("ann"), level: PriorityLevel::High });
     let holder = HeldBy::Owner { owner: ann(), fence: Fence(5), since_ms: 6 };

@@ -145,9 +145,11 @@ impl Client {
     /// Prepares the connection for `command`. Fails if that could lead to an outcome for which there is no room.
     #[inline]
     pub fn admit_lock_command(&self, command: &LockCommand) -> Result<(), LockError> {
-        match command {
-            LockCommand::Acquire(args) if args.is_async => self.start_async_calls().ensure_room(),
-            _ => self.async_calls().filter(|_| command.may_have_outcome()).map_or(Ok(()), |calls| calls.ensure_room()),
+        match command.is_async() {
+            true => self.start_async_calls().ensure_room(),
+            false => {
+                self.async_calls().filter(|_| command.may_have_outcome()).map_or(Ok(()), |calls| calls.ensure_room())
+            }
         }
     }
 

@@ -88,18 +88,25 @@ impl Connection {
         if account.user_list_version != known_version
             && let Some(calls) = self.client.async_calls()
         {
-            calls.fail_calls(|key| self.acquire_denial(key));
+            calls.fail_calls(|key, is_alternative| self.acquire_denial(key, is_alternative));
         }
         Ok(())
     }
 
-    /// The error for a client that may wait for `key` with neither command.
-    fn acquire_denial(&self, key: &LockKey) -> Option<LockError> {
-        let denial = |name: &[u8]| {
-            let command = encoded(&[name, &key.name, b"owner", b"normal"]);
+    /// The error for a client that may no longer wait for `key`, by itself or as one of the keys of a `LOCK.ACQUIREANY`.
+    fn acquire_denial(&self, key: &LockKey, is_alternative: bool) -> Option<LockError> {
+        let denial = |args: &[&[u8]]| {
+            let command = encoded(args);
             self.auth.authorizer().authorize(&command, parse_request_frame(&command)?, key.db).err()
         };
-        let refusal = denial(b"LOCK.PRIORITY").and(denial(b"LOCK.ACQUIRE"))?;
+        let refusal = match is_alternative {
+            true => denial(&[b"LOCK.ACQUIREANY", b"1", &key.name, b"owner"]),
+            false => denial(&[b"LOCK.PRIORITY", &key.name, b"owner", b"normal"]).and(denial(&[
+                b"LOCK.ACQUIRE",
+                &key.name,
+                b"owner",
+            ])),
+        }?;
         Some(LockError::Relayed(String::from_utf8_lossy(refusal.error_text.as_ref()).into_owned()))
     }
 

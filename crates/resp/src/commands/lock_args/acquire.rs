@@ -47,6 +47,8 @@ pub struct AcquireArgs {
     pub mode: LockMode,
     /// If set, the call only resumes the owner's hold with this fencing token, and never takes the lock.
     pub fence: Option<Fence>,
+    /// The version of `SUPERSEDE`: the call fails once one with a higher version has asked for the key.
+    pub version: Option<u64>,
     /// A grant is answered with its lease besides the fence.
     pub reports_ttl: bool,
     /// See [`LockCommand::exempt_from_lease_limits`](super::LockCommand::exempt_from_lease_limits).
@@ -88,6 +90,7 @@ impl AcquireArgs {
         let mut with_ttl = None;
         let mut standby = None;
         let mut max_hold_ms = None;
+        let mut version = None;
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
             match lowercase_into(option, &mut [0; OPTION_NAME_MAX_BYTES]).unwrap_or_default() {
@@ -102,6 +105,7 @@ impl AcquireArgs {
                 b"withttl" => set_option_once(&mut with_ttl, option, Ok(()))?,
                 b"standby" => set_option_once(&mut standby, option, Ok(()))?,
                 b"maxhold" => set_option_once(&mut max_hold_ms, option, parse_max_hold_ms(value()?))?,
+                b"supersede" => set_option_once(&mut version, option, parse_version(value()?))?,
                 b"limit" => set_option_once(&mut limit, option, parse_permit_count("LIMIT", value()?))?,
                 b"permits" => set_option_once(&mut permits, option, parse_permit_count("PERMITS", value()?))?,
                 b"meta" => set_option_once(&mut meta, option, Ok(value()?))?,
@@ -113,7 +117,7 @@ impl AcquireArgs {
         let mode = to_mode(shared.is_some(), limit, permits)?;
         let describes_new_hold =
             wait_ms.is_some() || standby.is_some() || level.is_some() || meta.is_some() || !mode.is_exclusive();
-        if fence.is_some() && (describes_new_hold || binding.is_none()) {
+        if fence.is_some() && (describes_new_hold || version.is_some() || binding.is_none()) {
             return Err(ArgsError::FenceWithOtherOptions);
         }
         if max_hold_ms.is_some() && binding.is_none() {
@@ -135,6 +139,7 @@ impl AcquireArgs {
             max_hold_ms,
             mode,
             fence,
+            version,
             reports_ttl: with_ttl.is_some(),
             is_exempt: false,
         })
@@ -178,6 +183,10 @@ impl ExtendArgs {
             is_exempt: false,
         })
     }
+}
+
+fn parse_version(text: &[u8]) -> Result<u64, ArgsError> {
+    parse_safe_integer(text, 0).ok_or(ArgsError::Version)
 }
 
 fn parse_max_hold_ms(text: &[u8]) -> Result<u64, ArgsError> {

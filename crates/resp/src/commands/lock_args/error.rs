@@ -40,6 +40,14 @@ pub enum ArgsError {
         "ERR syntax error: MAXHOLD needs KEEPALIVE or EPHEMERAL; a lock that the node does not renew ends with its TTL"
     )]
     MaxHoldWithoutRenewal,
+    #[error("ERR SUPERSEDE must be an integer from 0 to {MAX_SAFE_INTEGER}, such as a build number")]
+    Version,
+    #[error("ERR syntax error: LOCK.ACQUIREANY takes one exclusive lock, and has no option {0}")]
+    NotForAcquireAny(&'static str),
+    #[error("ERR ALLOW must be low, normal, high, critical or 0 to 3")]
+    AllowedLevel,
+    #[error("ERR ALLOW low would let every call pass; name a higher level, or use LOCK.THAW")]
+    AllowsEverything,
     #[error("ERR FENCE needs OWNER; name the holder as LOCK.INFO shows it")]
     FenceWithoutOwner,
     #[error(

@@ -1,7 +1,8 @@
 //! The arguments of `LOCK.FREEZE` and `LOCK.THAW`.
 
 use super::ArgsError;
-use super::values::{parse_single_option, parse_ttl};
+use super::values::{parse_ttl, set_option_once, syntax_error};
+use lockgate_core::domain::PriorityLevel;
 
 const PATTERN_BYTES_MAX: usize = 256;
 const REASON_BYTES_MAX: usize = 1024;
@@ -12,6 +13,8 @@ pub struct FreezeArgs {
     pub reason: Vec<u8>,
     /// `None` for a freeze that lasts until it is thawed.
     pub ttl_ms: Option<u64>,
+    /// Calls of this priority or higher are still granted.
+    pub allowed_level: Option<PriorityLevel>,
 }
 
 impl FreezeArgs {
@@ -25,10 +28,25 @@ impl FreezeArgs {
         if reason.trim_ascii().is_empty() || reason.len() > REASON_BYTES_MAX {
             return Err(ArgsError::ReasonLength { max: REASON_BYTES_MAX });
         }
-        Ok(FreezeArgs {
-            pattern,
-            reason,
-            ttl_ms: parse_single_option("ttl", &params[2..])?.map(parse_ttl).transpose()?,
-        })
+        let mut ttl_ms = None;
+        let mut allowed_level = None;
+        let mut remaining = params[2..].iter();
+        while let Some(option) = remaining.next() {
+            let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
+            match option.to_ascii_lowercase().as_slice() {
+                b"ttl" => set_option_once(&mut ttl_ms, option, parse_ttl(value()?))?,
+                b"allow" => set_option_once(&mut allowed_level, option, parse_allowed_level(value()?))?,
+                _ => return Err(syntax_error(option)),
+            }
+        }
+        Ok(FreezeArgs { pattern, reason, ttl_ms, allowed_level })
+    }
+}
+
+fn parse_allowed_level(text: &[u8]) -> Result<PriorityLevel, ArgsError> {
+    match PriorityLevel::parse(text) {
+        None => Err(ArgsError::AllowedLevel),
+        Some(PriorityLevel::Low) => Err(ArgsError::AllowsEverything),
+        Some(level) => Ok(level),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! LOCK.ACQUIRE    key owner [TTL ms] [WAIT ms [ASYNC]] [PRIORITY level] [META text] [KEEPALIVE | EPHEMERAL] [SHARED | LIMIT n [PERMITS k]]
-//!                 [WITHTTL] [STANDBY] [MAXHOLD ms]
+//!                 [WITHTTL] [STANDBY] [MAXHOLD ms] [SUPERSEDE n]
 //! LOCK.ACQUIRE    key owner [TTL ms] FENCE n KEEPALIVE | EPHEMERAL [WITHTTL] [MAXHOLD ms]
 //! LOCK.PRIORITY   key owner level [TTL ms] [WAIT ms [ASYNC]] [META text] [KEEPALIVE | EPHEMERAL] [SHARED | LIMIT n [PERMITS k]]
 //! LOCK.POLL       [WAIT ms]
@@ -21,10 +21,11 @@
 //! LOCK.PROFILE    [COUNT n] [BY waited | held | grants | overruns]
 //! LOCK.LIST       cursor [MATCH glob] [COUNT n] [OWNER owner] [NOSCAN]
 //! LOCK.FORCE      key [OWNER owner [FENCE n]]
-//! LOCK.FREEZE     glob reason [TTL ms]
+//! LOCK.FREEZE     glob reason [TTL ms] [ALLOW level]
 //! LOCK.THAW       glob
 //! LOCK.FORGET     family
 //! LOCK.ACQUIREALL numkeys key… owner [TTL ms] [WAIT ms] [PRIORITY level]
+//! LOCK.ACQUIREANY numkeys key… owner [the options of an exclusive LOCK.ACQUIRE, but FENCE and SUPERSEDE]
 //! LOCK.RELEASEALL numkeys key… owner
 //! LOCK.SLOWLOG    GET [count] | RESET | LEN
 //! LOCK.CONFIG     GET glob… | SET name value… | SETALL name value…
@@ -51,7 +52,7 @@ pub use error::ArgsError;
 pub use force::ForceCondition;
 pub use freeze::FreezeArgs;
 pub use import::{ImportArgs, ImportedHold};
-pub use multi_key::AcquireAllArgs;
+pub use multi_key::{AcquireAllArgs, AcquireAnyArgs};
 pub use operator::{HistoryArgs, LockConfigArgs, LockListArgs, ProfileArgs, ProfileOrder, SlowLogArgs};
 
 use super::lock_spec::find_lock_command;
@@ -180,6 +181,7 @@ pub enum LockCommand {
         family: Vec<u8>,
     },
     AcquireAll(AcquireAllArgs),
+    AcquireAny(Box<AcquireAnyArgs>),
     ReleaseAll {
         keys: Vec<Arc<[u8]>>,
         owner: OwnerId,
@@ -249,7 +251,8 @@ impl LockCommand {
             "lock.forget" => LockCommand::Forget { family: params[0].to_vec() },
             "lock.freezes" => LockCommand::Freezes,
             "lock.acquireall" => LockCommand::AcquireAll(AcquireAllArgs::parse(params)?),
-            "lock.releaseall" => match multi_key::parse_keys_and_owner(params)? {
+            "lock.acquireany" => LockCommand::AcquireAny(Box::new(AcquireAnyArgs::parse(params)?)),
+            "lock.releaseall" => match multi_key::parse_keys_and_owner(params, multi_key::LOCK_KEYS_PER_COMMAND_MAX)? {
                 (keys, owner, []) => LockCommand::ReleaseAll { keys, owner },
                 (_, _, [option, ..]) => return Err(syntax_error(option)),
             },
@@ -276,21 +279,36 @@ impl LockCommand {
         }
     }
 
+    /// The owner and the options of a command that acquires one lock.
+    #[inline]
+    pub fn acquire_args(&self) -> Option<&AcquireArgs> {
+        match self {
+            LockCommand::Acquire(args) => Some(args),
+            LockCommand::AcquireAny(args) => Some(&args.acquire),
+            _ => None,
+        }
+    }
+
+    /// Whether the command can wait without blocking.
+    #[inline]
+    pub fn is_async(&self) -> bool {
+        self.acquire_args().is_some_and(|args| args.is_async)
+    }
+
     /// Whether the command can block, like `BLPOP`.
     #[inline]
     pub fn may_wait(&self) -> bool {
         match self {
-            LockCommand::Acquire(args) => args.wait_ms > 0 && !args.is_async,
             LockCommand::AcquireAll(args) => args.wait_ms > 0,
             LockCommand::Observe { wait_ms, .. } => *wait_ms > 0,
-            _ => false,
+            _ => self.acquire_args().is_some_and(|args| args.wait_ms > 0 && !args.is_async),
         }
     }
 
     /// Whether the command can wait, with or without blocking.
     #[inline]
     pub fn has_wait(&self) -> bool {
-        self.may_wait() || matches!(self, LockCommand::Acquire(args) if args.is_async)
+        self.may_wait() || self.is_async()
     }
 
     #[inline]
@@ -298,6 +316,7 @@ impl LockCommand {
         match self {
             LockCommand::Acquire(args) => args.priority,
             LockCommand::AcquireAll(args) => args.priority,
+            LockCommand::AcquireAny(args) => args.acquire.priority,
             LockCommand::Promote { priority, .. } => Some(*priority),
             _ => None,
         }
@@ -310,6 +329,7 @@ impl LockCommand {
             self,
             LockCommand::Acquire(_)
                 | LockCommand::AcquireAll(_)
+                | LockCommand::AcquireAny(_)
                 | LockCommand::Extend(_)
                 | LockCommand::Transfer(_)
                 | LockCommand::Import(_)
@@ -341,7 +361,7 @@ impl LockCommand {
     /// Whether the command can lead to an outcome for `LOCK.POLL`: the end of an `ASYNC` wait, or the loss of a renewed lock.
     #[inline]
     pub fn may_have_outcome(&self) -> bool {
-        matches!(self, LockCommand::Acquire(args) if args.is_async || args.binding != LockConnectionBinding::None)
+        self.acquire_args().is_some_and(|args| args.is_async || args.binding != LockConnectionBinding::None)
     }
 
     /// The lock keys of the command. Empty for commands that are not about specific keys.
@@ -363,6 +383,7 @@ impl LockCommand {
             | LockCommand::History(HistoryArgs { key, .. })
             | LockCommand::Force { key, .. } => slice::from_ref(key),
             LockCommand::AcquireAll(args) => &args.keys,
+            LockCommand::AcquireAny(args) => &args.keys,
             LockCommand::ReleaseAll { keys, .. } => keys,
             LockCommand::List(_)
             | LockCommand::Profile(_)
@@ -389,10 +410,7 @@ impl LockCommand {
                 format!("ERR {label} has {len} bytes, and at most {limit} are allowed; shorten it, or raise {setting}")
             })
         };
-        let meta = match self {
-            LockCommand::Acquire(args) => args.meta.len(),
-            _ => 0,
-        };
+        let meta = self.acquire_args().map_or(0, |args| args.meta.len());
         let owners = self.owners().into_iter().flatten();
         let owner = owners.map(|owner| owner.as_bytes().len()).max().unwrap_or(0);
         check("the owner", owner, limits.owner_max_bytes, "limits.owner")
@@ -403,6 +421,7 @@ impl LockCommand {
         match self {
             LockCommand::Acquire(args) => [Some(&args.owner), None],
             LockCommand::AcquireAll(args) => [Some(&args.owner), None],
+            LockCommand::AcquireAny(args) => [Some(&args.acquire.owner), None],
             LockCommand::Transfer(args) => [Some(&args.from_owner), Some(&args.to_owner)],
             LockCommand::Release { owner, .. }
             | LockCommand::ReleaseAll { owner, .. }

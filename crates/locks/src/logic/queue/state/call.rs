@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use lockgate_core::domain::{CallId, Fence, MonotonicTime};
-use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
+use lockgate_core::locks::rank::{ALLOWED_PROMOTE_AFTER_US, QueuePosition, WaiterRank};
 use lockgate_core::locks::{CandidateWaiter, QueueSettings};
 
 use crate::logic::queue::event::{AcquireRequest, AcquireResult};
@@ -20,6 +20,8 @@ pub struct AcquireState {
     pub unreported_grant: UnreportedGrant,
     /// The version of this node's upstream queue entry at the call's last priority change. Scripts sent before then store the old rank.
     pub promotion_epoch: u64,
+    /// The key is frozen, and the freeze allows the call's priority.
+    pub is_allowed: bool,
     pub(super) attempt_state: AttemptState,
     /// How many scripts may still grant the lock to this call: those in flight, plus one if a script's reply was lost.
     pub(super) pin_count: u32,
@@ -150,6 +152,7 @@ impl AcquireState {
             arrival: CallArrival::Unknown,
             unreported_grant: UnreportedGrant::default(),
             promotion_epoch: 0,
+            is_allowed: false,
             attempt_state,
             pin_count: 0,
         }
@@ -225,7 +228,12 @@ impl AcquireState {
     }
 
     pub fn rank(&self, promote_after_us: u64) -> Option<WaiterRank> {
-        Some(WaiterRank::new(self.request.priority, self.queue_position()?, promote_after_us))
+        Some(WaiterRank::new(self.request.priority, self.queue_position()?, self.promote_after_us(promote_after_us)))
+    }
+
+    /// The value by which this call is ranked, in a queue with `configured_us`.
+    pub fn promote_after_us(&self, configured_us: u64) -> u64 {
+        if self.is_allowed { ALLOWED_PROMOTE_AFTER_US } else { configured_us }
     }
 
     /// How long the lock stays reserved for this call until the grant is confirmed, in ms.
