@@ -12,6 +12,7 @@ mod checker;
 mod clients;
 mod connection;
 mod coverage;
+mod deploy_queues;
 mod exclusion;
 mod failovers;
 mod faults;
