@@ -128,6 +128,7 @@ bench: bench-tools ## Measure side by side with direct Redis, other proxies and 
 	@bench/run compare --docs
 	@bench/run fair --docs
 	@bench/run package --docs
+	@bench/run queues --docs
 	@bench/run recovery --docs
 	@bench/run sizing --docs
 	@bench/run listing --docs
