@@ -14,6 +14,8 @@ use super::response::{ApiResult, Query, api_error};
 use super::state::SharedState;
 use lockgate_config::units::parse_duration;
 
+/// These actions concern the whole node, so a user needs the permission for this command, which does too.
+const MAINTENANCE_COMMAND: &[&[u8]] = &[b"LOCK.CLEANUP"];
 const BENCHMARK_KEY: &str = "lockgate-benchmark";
 const MAX_BENCHMARK_DURATION: Duration = Duration::from_secs(10);
 const MAX_LATENCY_US: u64 = 60_000_000;
@@ -22,14 +24,16 @@ const MAX_LATENCY_US: u64 = 60_000_000;
 static BENCHMARK_PERMIT: Semaphore = Semaphore::const_new(1);
 
 /// Moves leadership to another node, if there is one.
-pub(super) async fn elect_leader(State(admin): State<SharedState>) -> Json<Value> {
+pub(super) async fn elect_leader(State(admin): State<SharedState>) -> ApiResult {
+    admin.authorize(MAINTENANCE_COMMAND).await?;
     let (before, leader) = admin.proxy.lock_service().force_election().await;
-    Json(json!({ "before": before.as_deref(), "leader": leader.as_deref() }))
+    Ok(Json(json!({ "before": before.as_deref(), "leader": leader.as_deref() })))
 }
 
 /// Opens the shared upstream links ahead of their first use.
-pub(super) async fn open_upstream_links(State(admin): State<SharedState>) -> Json<Value> {
-    Json(json!({ "dialled": admin.proxy.warm_up_links().await }))
+pub(super) async fn open_upstream_links(State(admin): State<SharedState>) -> ApiResult {
+    admin.authorize(MAINTENANCE_COMMAND).await?;
+    Ok(Json(json!({ "dialled": admin.proxy.warm_up_links().await })))
 }
 
 #[derive(Deserialize)]
@@ -39,6 +43,7 @@ pub(super) struct BenchQuery {
 
 /// Acquires and releases one lock in a loop, and reports the latencies.
 pub(super) async fn benchmark(State(admin): State<SharedState>, Query(query): Query<BenchQuery>) -> ApiResult {
+    admin.authorize(MAINTENANCE_COMMAND).await?;
     if !admin.is_benchmark_enabled {
         return Err(api_error(StatusCode::FORBIDDEN, "benchmarks are disabled; set admin_benchmark = true"));
     }

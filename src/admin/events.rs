@@ -15,6 +15,8 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::caller::Caller;
+use super::event_filter::filter_for_caller;
 use super::response::{ApiResult, Query, api_error};
 use super::state::{AdminThreadTask, SharedState};
 use lockgate_engine::LockService;
@@ -42,6 +44,7 @@ pub(super) async fn stream_lock_events(
     State(admin): State<SharedState>,
     Query(query): Query<EventsParams>,
 ) -> ApiResult<impl IntoResponse> {
+    admin.authorize(&[b"LOCK.LIST", b"0"]).await?;
     let too_many = |_| api_error(StatusCode::TOO_MANY_REQUESTS, "too many open event streams; close one and retry");
     let permit = EVENT_STREAM_PERMITS.try_acquire().map_err(too_many)?;
     let (event_tx, event_rx) = mpsc::channel::<String>(MAX_BUFFERED_EVENTS);
@@ -50,11 +53,11 @@ pub(super) async fn stream_lock_events(
     subscriptions.subscribe(EVENTS_CHANNEL, false);
     let lock_service = admin.proxy.lock_service().clone();
     let (subscribed_tx, subscribed_rx) = oneshot::channel();
-    let job: AdminThreadTask = Box::new(move |router| {
+    let job: AdminThreadTask = Box::new(move |worker| {
         Box::pin(async move {
             let _permit = permit;
             let mut subscriptions = subscriptions;
-            let links = router.master();
+            let links = worker.router().master();
             let link = tokio::time::timeout(SUBSCRIBE_TIMEOUT, subscribe_to_events(&links)).await;
             let link = link.unwrap_or_else(|_| Err(anyhow!("timed out")));
             // Sending fails only if the HTTP client has disconnected.
@@ -73,6 +76,7 @@ pub(super) async fn stream_lock_events(
     if let Some(reason) = subscribed_rx.await.unwrap_or_else(|_| Some("shutting down".to_owned())) {
         return Err(api_error(StatusCode::SERVICE_UNAVAILABLE, &format!("could not subscribe to events: {reason}")));
     }
+    let event_rx = filter_for_caller(admin, Caller::current(), event_rx);
     let events = ReceiverStream::new(event_rx).map(|text| Ok::<_, Infallible>(Event::default().data(text)));
     Ok(Sse::new(events).keep_alive(KeepAlive::default()))
 }

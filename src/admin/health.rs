@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::response::{ApiResult, api_error};
 use super::state::SharedState;
-use super::stats::pool_stats;
+use super::stats::pool_json;
 use lockgate_health::webhook::reason_json;
 use lockgate_health::{HealthReport, HealthStatus};
 
@@ -19,12 +19,14 @@ pub(super) async fn readyz(State(admin): State<SharedState>) -> ApiResult<&'stat
 }
 
 /// Responds with the health score and what lowers it. The HTTP status is 503 if no lock can be granted.
-pub(super) async fn health(State(admin): State<SharedState>) -> (StatusCode, Json<Value>) {
-    health_summary(&admin, &admin.proxy.lock_service().upstream_health().fresh_health_report().await)
+pub(super) async fn health(State(admin): State<SharedState>) -> ApiResult<(StatusCode, Json<Value>)> {
+    admin.authorize(&[b"LOCK.HEALTH"]).await?;
+    Ok(health_summary(&admin, &admin.proxy.lock_service().upstream_health().fresh_health_report().await))
 }
 
 /// Like [`health`], plus details of the upstream servers, the link pool, locks and nodes.
-pub(super) async fn detailed_health(State(admin): State<SharedState>) -> (StatusCode, Json<Value>) {
+pub(super) async fn detailed_health(State(admin): State<SharedState>) -> ApiResult<(StatusCode, Json<Value>)> {
+    admin.authorize(&[b"LOCK.HEALTH"]).await?;
     let lock_service = admin.proxy.lock_service();
     let report = lock_service.upstream_health().fresh_health_report().await;
     let (status, mut body) = health_summary(&admin, &report);
@@ -38,10 +40,10 @@ pub(super) async fn detailed_health(State(admin): State<SharedState>) -> (Status
         })
     });
     body["upstreams"] = servers.collect();
-    body["pool"] = pool_stats(State(admin.clone())).await.0;
+    body["pool"] = pool_json(&admin);
     body["locks"] = json!({ "active": stats.active_locks, "queue_depth": stats.queue_depth });
     body["nodes"] = json!(stats.live_nodes);
-    (status, body)
+    Ok((status, body))
 }
 
 fn health_summary(admin: &SharedState, report: &HealthReport) -> (StatusCode, Json<Value>) {

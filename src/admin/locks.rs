@@ -9,7 +9,7 @@ use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::response::{ApiResult, Query, api_error, json_to_bytes};
+use super::response::{ApiError, ApiResult, Query, api_error, json_to_bytes, query_bytes, query_pairs};
 use super::state::SharedState;
 use lockgate_core::domain::Db;
 
@@ -79,9 +79,9 @@ pub(super) struct LockUrlParams {
     pub db: Option<Db>,
     /// Overrides the lock key in the URL path, because browsers cannot send `.`, `..` or an empty key in a path.
     key: Option<String>,
-    owner: Option<String>,
     level: Option<String>,
     count: Option<String>,
+    until: Option<String>,
 }
 
 impl LockUrlParams {
@@ -104,6 +104,7 @@ pub(super) async fn inspect_lock(
     if let Ok(key) = query.key(&uri, "/api/locks/", "/history") {
         let mut args: Vec<&[u8]> = vec![b"LOCK.HISTORY", &key];
         args.extend(query.count.iter().flat_map(|count| [&b"COUNT"[..], count.as_bytes()]));
+        args.extend(query.until.iter().flat_map(|until| [&b"UNTIL"[..], until.as_bytes()]));
         return admin.run_lock_command(query.db, &args).await.map(Json);
     }
     let key = query.key(&uri, "/api/locks/", "")?;
@@ -126,14 +127,12 @@ struct HoldParams {
 
 impl HoldParams {
     /// Refuses an unknown parameter: ignoring a misspelled `owner` would end everybody's hold.
-    fn parse(query: &str) -> ApiResult<HoldParams> {
-        let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).collect::<Vec<u8>>();
+    fn parse(uri: &Uri) -> ApiResult<HoldParams> {
         let mut params = HoldParams::default();
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        for (name, value) in query_pairs(uri) {
             match name {
-                "owner" if params.owner.is_none() => params.owner = Some(decode(value)),
-                "fence" if params.fence.is_none() => params.fence = Some(decode(value)),
+                "owner" if params.owner.is_none() => params.owner = Some(value),
+                "fence" if params.fence.is_none() => params.fence = Some(value),
                 "db" | "key" => {}
                 _ => {
                     let message = format!("unknown or repeated parameter '{name}'; use owner, fence, db and key");
@@ -148,7 +147,7 @@ impl HoldParams {
 /// Ends all holds of a lock, or only the one with the given owner and fence.
 pub(super) async fn force(State(admin): State<SharedState>, uri: Uri, Query(query): Query<LockUrlParams>) -> ApiResult {
     let key = query.key(&uri, "/api/locks/", "")?;
-    let HoldParams { mut owner, fence } = HoldParams::parse(uri.query().unwrap_or_default())?;
+    let HoldParams { mut owner, fence } = HoldParams::parse(&uri)?;
     if let (None, Some(fence)) = (&owner, &fence) {
         owner = Some(find_owner_of_fence(&admin, query.db, &key, fence).await?);
     }
@@ -173,21 +172,43 @@ async fn find_owner_of_fence(admin: &SharedState, db: Option<Db>, key: &[u8], fe
     hold.and_then(|hold| json_to_bytes(&hold["owner"])).ok_or_else(|| api_error(StatusCode::NOT_FOUND, NO_SUCH_HOLD))
 }
 
-/// Changes the priority of a waiter.
-pub(super) async fn promote_waiter(
+/// Changes the priority of a waiter, or cancels its wait.
+pub(super) async fn change_waiter(
     State(admin): State<SharedState>,
     uri: Uri,
     Query(query): Query<LockUrlParams>,
 ) -> ApiResult {
+    let owner = query_bytes(&uri, "owner");
+    if let Ok(key) = query.key(&uri, "/api/locks/", "/cancel") {
+        let owner = owner.ok_or_else(|| api_error(StatusCode::BAD_REQUEST, "missing owner; use ?owner=…"))?;
+        if admin.run_lock_command(query.db, &[b"LOCK.CANCEL", &key, &owner]).await? != 1 {
+            return Err(explain_missing_waiter(&admin, query.db, &key, &owner).await);
+        }
+        return Ok(Json(json!({ "cancelled": true })));
+    }
     let key = query.key(&uri, "/api/locks/", "/promote").map_err(|_| {
-        api_error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; to promote a waiter, POST to …/promote")
+        api_error(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "method not allowed; to change a waiter, POST to …/promote or …/cancel",
+        )
     })?;
-    let (Some(owner), Some(level)) = (&query.owner, &query.level) else {
+    let (Some(owner), Some(level)) = (owner, &query.level) else {
         let message = "missing owner or level; use ?owner=…&level=low|normal|high|critical";
         return Err(api_error(StatusCode::BAD_REQUEST, message));
     };
-    match admin.run_lock_command(query.db, &[b"LOCK.PROMOTE", &key, owner.as_bytes(), level.as_bytes()]).await? {
-        Value::Null => Err(api_error(StatusCode::NOT_FOUND, "that owner is not waiting for this lock")),
+    match admin.run_lock_command(query.db, &[b"LOCK.PROMOTE", &key, &owner, level.as_bytes()]).await? {
+        Value::Null => Err(explain_missing_waiter(&admin, query.db, &key, &owner).await),
         position => Ok(Json(json!({ "place": position }))),
+    }
+}
+
+/// A poller is listed as a waiter, but has no call that could be changed.
+async fn explain_missing_waiter(admin: &SharedState, db: Option<Db>, key: &[u8], owner: &[u8]) -> ApiError {
+    match admin.run_lock_command(db, &[b"LOCK.POSITION", key, owner]).await {
+        Ok(position) if position.as_u64().is_some_and(|position| position > 0) => {
+            let message = "that waiter is a library that polls; it is served in order of arrival, and only its program can stop it";
+            api_error(StatusCode::CONFLICT, message)
+        }
+        _ => api_error(StatusCode::NOT_FOUND, "that owner is not waiting for this lock"),
     }
 }

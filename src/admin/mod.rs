@@ -2,7 +2,10 @@
 //! thread and upstream links, so it never delays a client.
 
 mod actions;
+mod admission;
 mod auth;
+mod caller;
+mod event_filter;
 mod events;
 mod freezes;
 mod health;
@@ -12,6 +15,7 @@ mod page;
 mod profile;
 mod response;
 mod serve;
+mod session;
 mod state;
 mod stats;
 mod terraform;
@@ -21,24 +25,25 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use axum::extract::{DefaultBodyLimit, Request, State};
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::middleware::{Next, from_fn_with_state, map_response};
-use axum::response::{IntoResponse, Response};
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::StatusCode;
+use axum::middleware::{from_fn_with_state, map_response};
 use axum::routing::{MethodFilter, MethodRouter, any, get, on, post};
 use axum::{Json, Router as Routes};
 use parking_lot::Mutex;
+use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::LocalSet;
 
-use self::auth::{AdminAuth, Admission};
-use self::response::api_error;
-use self::state::{AdminState, AdminThreadTask, CLIENT_NAME, SharedState};
+use self::auth::AdminAuth;
+use self::response::{Query, api_error};
+use self::state::{AdminState, AdminThreadTask, SharedState};
 pub use self::terraform::files::find_state_dir_problem;
 use self::terraform::server::STATE_BYTES_MAX;
 use self::terraform::store::StateStore;
 use lockgate_config::Config;
 use lockgate_config::url::Address;
+use lockgate_core::domain::Db;
 use lockgate_proxy::ProxyHandle;
 
 #[derive(Debug, thiserror::Error)]
@@ -80,10 +85,7 @@ pub fn start_admin_server(
     let socket = listener.try_clone().map_err(admin_error)?.into();
     listener.set_nonblocking(true).map_err(admin_error)?;
     let address = listener.local_addr().map_err(admin_error)?;
-    let [token, terraform_token] =
-        [&config.admin_token, &config.terraform.token].map(|token| token.as_ref().map(|token| token.0.clone()));
-    let upstream_password = config.upstream.password().cloned();
-    let auth = AdminAuth { listens_on_loopback: address.ip().is_loopback(), token, upstream_password, terraform_token };
+    let auth = AdminAuth::new(config, address.ip().is_loopback());
     let is_benchmark_enabled = config.admin_benchmark;
     let terraform_states = StateStore::from_config(&config.terraform);
     let (stop, stopped) = oneshot::channel();
@@ -113,13 +115,13 @@ fn run_admin_thread(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     LocalSet::new().block_on(&runtime, async move {
         let listener = tokio::net::TcpListener::from_std(listener)?;
-let router = admin.proxy.new_upstream_router();
+        let worker = admin.proxy.new_worker();
         if let Some(store) = admin.terraform_states.clone() {
-            tokio::task::spawn_local(store.sync_periodically(router.clone(), admin.proxy.lock_service().clone()));
+            tokio::task::spawn_local(store.sync_periodically(worker.router().clone(), admin.proxy.lock_service().clone()));
         }
         tokio::task::spawn_local(async move {
             while let Some(job) = jobs.recv().await {
-                tokio::task::spawn_local(job(router.clone()));
+                tokio::task::spawn_local(job(worker.clone()));
             }
         });
         tokio::select! {
@@ -135,6 +137,7 @@ fn admin_http_routes(admin: SharedState) -> Routes {
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(health::readyz))
         .route("/metrics", get(metrics::serve_metrics))
+        .route("/api/session", get(session::describe_caller))
         .route("/api/health", get(health::health))
         .route("/api/health/detailed", get(health::detailed_health))
         .route("/api/latency", get(stats::latency_histograms))
@@ -148,7 +151,7 @@ fn admin_http_routes(admin: SharedState) -> Routes {
         .route("/api/benchmark", post(actions::benchmark))
         .route("/api/cleanup", lock_command_route(MethodFilter::POST, "LOCK.CLEANUP"))
         .route("/api/locks", get(locks::list_locks))
-        .route("/api/locks/{*key}", get(locks::inspect_lock).delete(locks::force).post(locks::promote_waiter))
+        .route("/api/locks/{*key}", get(locks::inspect_lock).delete(locks::force).post(locks::change_waiter))
         .route("/api/profile", get(profile::profile))
         .route("/api/history", get(profile::search_history))
         .route("/api/freezes", get(freezes::list).post(freezes::freeze).delete(freezes::thaw))
@@ -160,37 +163,19 @@ fn admin_http_routes(admin: SharedState) -> Routes {
         .merge(page::dashboard_routes(admin.proxy.default_db()))
         .fallback(async || api_error(StatusCode::NOT_FOUND, "no such path; docs/reference/http-api.md lists them"))
         .method_not_allowed_fallback(async || api_error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed"))
-        .layer(from_fn_with_state(admin.clone(), authorize_request))
+        .layer(from_fn_with_state(admin.clone(), admission::identify_caller))
         .layer(map_response(response::with_json_error))
         .with_state(admin)
 }
 
-async fn authorize_request(State(admin): State<SharedState>, request: Request, next: Next) -> Response {
-    let is_dashboard = page::is_dashboard_path(request.uri().path());
-    let is_write = auth::is_write(request.method());
-    let rejection = match admin.auth.authorize(request.method(), request.uri().path(), request.headers(), is_dashboard)
-    {
-        Ok(Admission::IfRedisPortIsOpen) if !admin.is_redis_port_open(is_write).await => {
-            admin.auth.missing_credential()
-        }
-        Ok(_) => return CLIENT_NAME.scope(auth::stated_name(request.headers()), next.run(request)).await,
-        Err(rejection) => rejection,
-    };
-    let status = rejection.status();
-    if status == StatusCode::UNAUTHORIZED && request.headers().contains_key(header::AUTHORIZATION) {
-        admin.audit_wrong_token();
-    }
-    let mut response = api_error(status, &rejection.to_string()).into_response();
-    // Makes the browser prompt for the token (as the password of any user) and send it with all of the dashboard's requests.
-    if status == StatusCode::UNAUTHORIZED && is_dashboard {
-        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"Lockgate\""));
-    }
-    response
+#[derive(Deserialize)]
+struct DbParam {
+    db: Option<Db>,
 }
 
 /// A route that runs a `LOCK.*` command without arguments.
 fn lock_command_route(method: MethodFilter, name: &'static str) -> MethodRouter<SharedState> {
-    on(method, async move |State(admin): State<SharedState>| {
-        admin.run_lock_command(None, &[name.as_bytes()]).await.map(Json)
+    on(method, async move |State(admin): State<SharedState>, Query(DbParam { db }): Query<DbParam>| {
+        admin.run_lock_command(db, &[name.as_bytes()]).await.map(Json)
     })
 }

@@ -21,6 +21,7 @@ pub(super) struct HistoryParams {
     #[serde(rename = "match")]
     glob: Option<String>,
     owner: Option<String>,
+    who: Option<String>,
     since: Option<String>,
     until: Option<String>,
     count: Option<String>,
@@ -37,8 +38,8 @@ pub(super) async fn profile(State(admin): State<SharedState>, Query(query): Quer
 }
 
 pub(super) async fn search_history(State(admin): State<SharedState>, Query(query): Query<HistoryParams>) -> ApiResult {
-    let HistoryParams { db, glob, owner, since, until, count } = &query;
-    let options = to_args(&[("OWNER", owner), ("SINCE", since), ("UNTIL", until), ("COUNT", count)]);
+    let HistoryParams { db, glob, owner, who, since, until, count } = &query;
+    let options = to_args(&[("OWNER", owner), ("WHO", who), ("SINCE", since), ("UNTIL", until), ("COUNT", count)]);
     let command: [&[u8]; 3] = [b"LOCK.HISTORY", glob.as_deref().unwrap_or("*").as_bytes(), b"GLOB"];
     admin.run_lock_command(*db, &[&command, &options[..]].concat()).await.map(Json)
 }

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::FromRequestParts;
 use axum::extract::rejection::BytesRejection;
 use axum::http::request::Parts;
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use serde::de::DeserializeOwned;
@@ -83,6 +83,18 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
         let query = axum::extract::Query::try_from_uri(&parts.uri);
         query.map(|query| Query(query.0)).map_err(|error| ApiError(StatusCode::BAD_REQUEST, error.body_text()))
     }
+}
+
+/// The names and values of a query string. The values are bytes, because a key or an owner need not be UTF-8.
+pub(super) fn query_pairs(uri: &Uri) -> impl Iterator<Item = (&str, Vec<u8>)> {
+    uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()).map(|pair| {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        (name, percent_encoding::percent_decode_str(&value.replace('+', " ")).collect())
+    })
+}
+
+pub(super) fn query_bytes(uri: &Uri, name: &str) -> Option<Vec<u8>> {
+    query_pairs(uri).find(|pair| pair.0 == name).map(|pair| pair.1)
 }
 
 pub(super) fn lock_reply_to_json(reply: &LockReply) -> Value {

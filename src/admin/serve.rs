@@ -10,8 +10,9 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
-use super::state::CONNECTION;
+use super::caller::CONNECTION;
 use lockgate_proxy::ProxyHandle;
+use lockgate_proxy::session::AdminClient;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::transport::socket::enable_tcp_keepalive;
 
@@ -49,7 +50,7 @@ pub(super) async fn serve_http_connections(listener: TcpListener, routes: Routes
             let _permit = permit;
             let client = client;
             // Connection errors are caused by the client, so they are not logged.
-            let _ = CONNECTION.scope((client.id, peer), connection).await;
+            let _ = CONNECTION.scope(AdminClient { id: client.id, address: peer }, connection).await;
         });
     }
 }

@@ -1,40 +1,33 @@
 //! State shared by the HTTP handlers. axum requires `Send` futures, so handlers send lock commands (not `Send`) to a local task.
 
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use axum::http::StatusCode;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
 use super::auth::AdminAuth;
-use super::response::{ApiResult, lock_error_to_http, lock_reply_to_json};
+use super::caller::Caller;
+use super::response::{ApiError, ApiResult, api_error, lock_error_to_http, lock_reply_to_json};
 use super::terraform::store::StateStore;
-use lockgate_core::client::ClientLabel;
-use lockgate_core::domain::Db;
+use lockgate_core::domain::{Db, FastMap, FastSet, LockKey};
 use lockgate_engine::LockReply;
 use lockgate_proxy::ProxyHandle;
-use lockgate_proxy::session::run_as_service;
+use lockgate_proxy::session::{AdminSession, run_as_service};
+use lockgate_proxy::worker::Worker;
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_resp::protocol::unavailable;
-use lockgate_telemetry::events::{AuditEvent, EventClient};
 use lockgate_telemetry::panic_guard::BoxedTask;
 use lockgate_upstream::router::Router;
 
 /// For how long reads rely on the Redis port having been open. Each check costs the upstream a connection, and a dashboard reads often.
 const OPEN_PORT_MAX_AGE: Duration = Duration::from_secs(1);
 
-tokio::task_local! {
-    /// The client ID and the address of the HTTP connection that the current task serves.
-    pub(super) static CONNECTION: (u64, SocketAddr);
-    /// The name that its present request states.
-    pub(super) static CLIENT_NAME: Vec<u8>;
-}
-
-pub(super) type AdminThreadTask = Box<dyn FnOnce(Rc<Router>) -> BoxedTask<'static> + Send>;
+pub(super) type AdminThreadTask = Box<dyn FnOnce(Rc<Worker>) -> BoxedTask<'static> + Send>;
 
 pub(super) struct AdminState {
     pub proxy: ProxyHandle,
@@ -48,26 +41,84 @@ pub(super) struct AdminState {
 }
 
 impl AdminState {
-    /// Runs one `LOCK.*` command and returns its reply as JSON. `db` defaults to the setting `default_db`. Dropping the future cancels
-    /// the command, as a client disconnect would.
+    /// Runs one `LOCK.*` command as the caller, and returns its reply as JSON. `db` defaults to the setting `default_db`. Dropping the future
+    /// cancels the command, as a client disconnect would.
     pub async fn run_lock_command(&self, db: Option<Db>, args: &[&[u8]]) -> ApiResult<Value> {
+        let caller = Caller::current();
+        let argv = to_owned(args);
+        let run = async move |session: AdminSession| match session.run(&to_borrowed(&argv)).await? {
+            LockReply::Error(line) => Err(line),
+            reply => Ok(lock_reply_to_json(&reply)),
+        };
+        if let Some(reply) = self.ask_as_user(&caller, db, run).await? {
+            return Ok(reply);
+        }
         let mut command = LockCommand::parse(args).map_err(|error| lock_error_to_http(&error.to_string()))?;
         // The admin server locks only for Terraform, which can neither renew a lease nor learn that it was shortened, and for its benchmark.
         command.exempt_from_lease_limits();
         let db = db.unwrap_or_else(|| self.proxy.default_db());
-        let by = current_client();
-        let lock_service = self.proxy.lock_service().clone();
-        let run = async move |router: Rc<Router>| run_as_service(lock_service, &router, db, by, command).await;
-        match self.run_on_admin_thread(run).await {
-            Some(LockReply::Error(line)) => Err(lock_error_to_http(&line)),
-            Some(reply) => Ok(lock_reply_to_json(&reply)),
-            None => Err(lock_error_to_http(unavailable::SHUTTING_DOWN_ERROR)),
+        let run = async move |worker: Rc<Worker>| {
+            run_as_service(worker.lock_service().clone(), worker.router(), db, caller.client, command).await
+        };
+        match self.run_on_worker(run).await? {
+            LockReply::Error(line) => Err(lock_error_to_http(&line)),
+            reply => Ok(lock_reply_to_json(&reply)),
         }
     }
 
-    /// The longest lease that [`Self::run_lock_command`] can get on the key `name`, if a limit is needed. A longer one is shortened.
+    /// Fails unless the caller may run the `LOCK.*` command `args`, which stands for a request that has no command of its own.
+    pub async fn authorize(&self, args: &[&[u8]]) -> ApiResult<()> {
+        let argv = to_owned(args);
+        let check = async move |session: AdminSession| session.authorize(&to_borrowed(&argv)).await.map(drop);
+        self.ask_as_user(&Caller::current(), None, check).await.map(drop)
+    }
+
+    /// Those of `keys` on which `caller` may run `command`, which only reads.
+    pub async fn filter_readable(
+        &self,
+        caller: &Caller,
+        command: &'static [u8],
+        keys: impl IntoIterator<Item = LockKey>,
+    ) -> ApiResult<FastSet<LockKey>> {
+        let mut keys_by_db = FastMap::<Db, FastSet<LockKey>>::default();
+        for key in keys {
+            keys_by_db.entry(key.db).or_default().insert(key);
+        }
+        let mut readable = FastSet::default();
+        for (db, keys) in keys_by_db {
+            let names: Vec<Vec<u8>> = keys.iter().map(|key| key.name.to_vec()).collect();
+            let check = async move |session: AdminSession| session.may_read(command, &to_borrowed(&names)).await;
+            match self.ask_as_user(caller, Some(db), check).await {
+                Ok(None) => readable.extend(keys),
+                Ok(Some(verdicts)) => {
+                    readable.extend(keys.into_iter().zip(verdicts).filter(|pair| pair.1).map(|pair| pair.0))
+                }
+                // The user may not select this database.
+                Err(error) if error.status() == StatusCode::FORBIDDEN => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(readable)
+    }
+
+    /// Runs `work` in a session of the caller's user. Returns `None`, without running it, for a caller with all rights.
+    pub async fn ask_as_user<T: Send + 'static>(
+        &self,
+        caller: &Caller,
+        db: Option<Db>,
+        work: impl AsyncFnOnce(AdminSession) -> Result<T, String> + Send + 'static,
+    ) -> ApiResult<Option<T>> {
+        let Some(user) = caller.user.clone() else { return Ok(None) };
+        let client = caller.client.clone();
+        let db = db.unwrap_or_else(|| self.proxy.default_db());
+        let run = async move |worker: Rc<Worker>| work(AdminSession::open(worker, &user, db, client).await?).await;
+        self.run_on_worker(run).await?.map(Some).map_err(|line| user_error_to_http(&line))
+    }
+
+    /// The longest lease that [`Self::run_lock_command`] can get on the key `name`, if there is a limit. A longer one is shortened.
     pub fn longest_lease(&self, name: &[u8]) -> Option<Duration> {
-        self.proxy.lock_service().required_lease_limit_ms(name, &current_client().user).map(Duration::from_millis)
+        let Caller { user, client, .. } = Caller::current();
+        self.proxy.lock_service().lease_limit_ms(name, &client.user, user.is_none()).map(Duration::from_millis)
     }
 
     /// Whether a client of the Redis port gets without a login what the admin server gives.
@@ -82,12 +133,6 @@ impl AdminState {
         is_open
     }
 
-    /// Records in the audit log that a request presented a wrong credential.
-    pub fn audit_wrong_token(&self) {
-        let lock_service = self.proxy.lock_service();
-        lock_service.events().emit_audit_event(&AuditEvent::AuthFailed, &current_client(), lock_service.unix_ms());
-    }
-
     /// Whether this node should get connections, or why not.
     pub async fn readiness(&self) -> anyhow::Result<()> {
         let lock_service = self.proxy.lock_service().clone();
@@ -100,27 +145,45 @@ impl AdminState {
         &self,
         work: impl AsyncFnOnce(Rc<Router>) -> T + Send + 'static,
     ) -> Option<T> {
+        self.run_on_worker(async move |worker: Rc<Worker>| work(worker.router().clone()).await).await.ok()
+    }
+
+    /// Like [`Self::run_on_admin_thread`], for work that needs more than the links.
+    pub async fn run_on_worker<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(Rc<Worker>) -> T + Send + 'static,
+    ) -> ApiResult<T> {
         let (mut result_tx, result_rx) = oneshot::channel();
-        let job: AdminThreadTask = Box::new(move |router| {
+        let job: AdminThreadTask = Box::new(move |worker| {
             Box::pin(async move {
                 tokio::select! {
                     biased;
                     () = result_tx.closed() => {}
-                    result = work(router) => drop(result_tx.send(result)),
+                    result = work(worker) => drop(result_tx.send(result)),
                 }
             })
         });
-        self.task_sender.send(job).ok()?;
-        result_rx.await.ok()
+        let shutting_down = || lock_error_to_http(unavailable::SHUTTING_DOWN_ERROR);
+        self.task_sender.send(job).map_err(|_| shutting_down())?;
+        result_rx.await.map_err(|_| shutting_down())
     }
 }
 
-/// The identity of the current HTTP connection for events, the audit log and lock rules.
-fn current_client() -> EventClient {
-    let (id, address) = CONNECTION.get();
-    let name = CLIENT_NAME.try_get().unwrap_or_default();
-    let client = EventClient::new(id, b"(admin)");
-    EventClient { label: ClientLabel::new(address.to_string().as_bytes(), &name, &client.user), ..client }
+/// For Lockgate's own account, a denial is a fault of the server. For a user it is not.
+fn user_error_to_http(line: &str) -> ApiError {
+    match line.split(' ').next().unwrap_or_default() {
+        "NOPERM" => api_error(StatusCode::FORBIDDEN, line),
+        "NOAUTH" | "WRONGPASS" => api_error(StatusCode::UNAUTHORIZED, line),
+        _ => lock_error_to_http(line),
+    }
+}
+
+fn to_owned(args: &[&[u8]]) -> Vec<Vec<u8>> {
+    args.iter().map(|arg| arg.to_vec()).collect()
+}
+
+fn to_borrowed(args: &[Vec<u8>]) -> Vec<&[u8]> {
+    args.iter().map(Vec::as_slice).collect()
 }
 
 pub(super) type SharedState = Arc<AdminState>;

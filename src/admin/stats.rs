@@ -5,6 +5,7 @@ use axum::extract::State;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::caller::Caller;
 use super::response::{ApiResult, Query};
 use super::state::SharedState;
 use lockgate_core::domain::FastMap;
@@ -45,14 +46,15 @@ pub(super) async fn cluster_status(State(admin): State<SharedState>) -> ApiResul
 }
 
 /// This node's latency histograms.
-pub(super) async fn latency_histograms(State(admin): State<SharedState>) -> Json<Value> {
+pub(super) async fn latency_histograms(State(admin): State<SharedState>) -> ApiResult {
+    admin.authorize(&[b"LOCK.STATS"]).await?;
     let stats = admin.proxy.lock_service().metrics();
-    Json(json!({
+    Ok(Json(json!({
         "acquisition": histogram_json(&stats.acquire_latency),
         "wait": histogram_json(&stats.wait_time),
         "hold": histogram_json(&stats.hold_time),
         "hand_over": histogram_json(&stats.hand_over_latency),
-    }))
+    })))
 }
 
 /// Converts a histogram to JSON. The last bucket's upper bound becomes `null`, because JSON has no infinity.
@@ -68,14 +70,22 @@ pub(super) struct QueueStatusQuery {
     show: usize,
 }
 
-/// Responds with the wait queues of all Lockgate nodes and their lengths.
+/// Responds with the wait queues of all Lockgate nodes that the caller may read, and their lengths.
 pub(super) async fn list_wait_queues(
     State(admin): State<SharedState>,
     Query(query): Query<QueueStatusQuery>,
-) -> Json<Value> {
+) -> ApiResult {
+    admin.authorize(&[b"LOCK.LIST", b"0"]).await?;
     let service = admin.proxy.lock_service();
-    let (mut listing, waits) =
+    let (mut listing, mut waits) =
         tokio::join!(service.list_wait_queues(MAX_LISTED_QUEUES), service.list_longest_waits(MAX_LISTED_QUEUES));
+    let caller = Caller::current();
+    if caller.user.is_some() {
+        let keys: Vec<_> = listing.waiters_by_key.iter().map(|(key, _)| key.clone()).collect();
+        let readable = admin.filter_readable(&caller, b"LOCK.QUEUE", keys).await?;
+        listing.retain(|key| readable.contains(key));
+        waits.retain(|(key, _)| readable.contains(key));
+    }
     let longest = &waits[..waits.len().min(LONGEST_WAITS_SHOWING_WAITERS).min(query.show)];
     let wait_by_key: FastMap<_, _> = waits.iter().map(|(key, ms)| (key, ms)).collect();
     // Queues of standbys are always there, and must not take the places of those that are shown.
@@ -84,6 +94,7 @@ pub(super) async fn list_wait_queues(
     for (index, (key, waiting)) in listing.waiters_by_key.iter().enumerate() {
         let mut queue = json!({
             "db": key.db, "key": bytes_to_json(&key.name), "waiters": waiting, "longest_wait": wait_by_key.get(key),
+            "frozen": service.is_frozen(key),
         });
         if let Some(standbys) = listing.standbys_by_key.get(key) {
             queue["standbys"] = json!(standbys);
@@ -98,14 +109,17 @@ pub(super) async fn list_wait_queues(
         entries.push(queue);
     }
     let silent: Vec<&str> = listing.silent_peers.iter().map(|node| &**node).collect();
-    Json(json!({ "queue_depth": listing.total_waiters, "queues": entries, "silent_nodes": silent }))
+    Ok(Json(json!({ "queue_depth": listing.total_waiters, "queues": entries, "silent_nodes": silent })))
 }
 
 /// Responds with the number of clients, and of upstream connections that are dedicated to one client.
-pub(super) async fn pool_stats(State(admin): State<SharedState>) -> Json<Value> {
+pub(super) async fn pool_stats(State(admin): State<SharedState>) -> ApiResult {
+    admin.authorize(&[b"LOCK.STATS"]).await?;
+    Ok(Json(pool_json(&admin)))
+}
+
+pub(super) fn pool_json(admin: &SharedState) -> Value {
     let handle = &admin.proxy;
-    let taken = Value::from_iter(admin.proxy.dedicated_link_counts());
-    Json(
-        json!({ "clients": handle.client_count(), "own_links": handle.dedicated_links_in_use(), "own_links_taken": taken }),
-    )
+    let taken = Value::from_iter(handle.dedicated_link_counts());
+    json!({ "clients": handle.client_count(), "own_links": handle.dedicated_links_in_use(), "own_links_taken": taken })
 }

@@ -32,6 +32,7 @@ mod shared;
 mod statistics;
 mod topologies;
 mod totals;
+mod true_history;
 mod upstream;
 mod wait_replicas;
 mod waits;

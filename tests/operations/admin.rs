@@ -99,7 +99,7 @@ fn locks_and_queues_are_shown_and_changed() {
     assert_eq!(listed["locks"].as_array().unwrap().len(), 1, "{listed}");
     let status = admin.get("/api/queue-status");
     let longest_wait = status["queues"][0]["longest_wait"].as_u64().unwrap();
-    let queue = json!({"db": 0, "key": "orders:1", "waiters": 2, "longest_wait": longest_wait});
+    let queue = json!({"db": 0, "key": "orders:1", "waiters": 2, "frozen": false, "longest_wait": longest_wait});
     assert_eq!(status, json!({"queue_depth": 2, "queues": [queue], "silent_nodes": []}));
     let next = &admin.get("/api/queue-status?show=5")["queues"][0]["next"];
     assert_eq!((&next[0]["owner"], &next[1]["owner"]), (&json!("bob"), &json!("cat")));
@@ -389,18 +389,15 @@ fn the_page_runs_no_script_but_its_own() {
 }
 
 #[test]
-fn off_the_loopback_a_browser_is_asked_for_the_token() {
+fn off_the_loopback_the_page_loads_and_asks_for_a_credential_itself() {
     let server = RedisServer::start();
     let config = "admin_token = 's3cret'\n";
     let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "0.0.0.0:0"], Some(config));
     let admin = Admin(SocketAddr::from(([127, 0, 0, 1], Admin::of(&lockgate).0.port())));
-    let refused = admin.ask("GET", "/");
-    assert_eq!(refused.status, 401);
-    assert!(refused.head.contains("www-authenticate: basic"), "{}", refused.head);
+    assert_eq!(admin.ask("GET", "/").status, 200);
     let refused = admin.ask("GET", "/api/stats");
     assert_eq!((refused.status, refused.head.contains("www-authenticate")), (401, false), "the page itself asks then");
     let known = ("authorization", "Basic YW55Ym9keTpzM2NyZXQ=");
-    assert_eq!(admin.ask_with("GET", "/", &[known], "").status, 200);
     assert_eq!(admin.ask_with("GET", "/api/stats", &[known], "").status, 200);
 }
 
@@ -408,13 +405,13 @@ fn off_the_loopback_a_browser_is_asked_for_the_token() {
 fn a_token_and_the_origin_guard_what_changes_something() {
     let (_server, lockgate, admin) = start_with_admin("admin_token = 's3cret'\n");
     lockgate.wire().run("LOCK.ACQUIRE orders:1 ann TTL 60000");
-    assert_eq!(admin.ask("GET", "/api/stats").status, 200);
+    assert_eq!(admin.ask("GET", "/api/stats").status, 401);
     let path = "/api/locks/orders:1";
     assert_eq!(admin.ask("DELETE", path).status, 401);
     assert_eq!(admin.ask_with("DELETE", path, &[("authorization", "Bearer wrong")], "").status, 401);
     let right = ("authorization", "Bearer s3cret");
     assert_eq!(admin.ask_with("DELETE", path, &[right, ("origin", "http://evil.example")], "").status, 403);
-    assert_eq!(admin.ask_with("DELETE", path, &[right, ("host", "evil.example")], "").status, 403);
+    assert_eq!(admin.ask_with("DELETE", path, &[("host", "evil.example")], "").status, 401);
     assert_eq!(admin.ask_with("DELETE", path, &[right], "").status, 200);
     assert!(!lockgate.output().contains("s3cret"));
 }

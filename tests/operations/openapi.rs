@@ -159,13 +159,15 @@ fn the_server_answers_as_the_file_says() {
     for path in ["/api/latency", "/api/locks", "/api/locks/{key}", "/api/graph", "/api/deadlocks", "/api/pool-stats"] {
         ask("GET", path, "", "", 200);
     }
-    for path in ["/api/cluster/status", "/api/cluster/nodes", "/api/queue-status"] {
+    for path in ["/api/cluster/status", "/api/cluster/nodes", "/api/queue-status", "/api/session"] {
         ask("GET", path, "", "", 200);
     }
     ask("GET", "/api/queue-status", "?show=3", "", 200);
     ask("POST", "/api/locks/{key}/promote", "?owner=cat&level=high", "", 200);
     ask("POST", "/api/locks/{key}/promote", "?owner=nobody&level=high", "", 404);
     ask("POST", "/api/locks/{key}/promote", "", "", 400);
+    ask("POST", "/api/locks/{key}/cancel", "?owner=cat", "", 200);
+    ask("POST", "/api/locks/{key}/cancel", "?owner=cat", "", 404);
     ask("DELETE", "/api/locks/{key}", "", "", 200);
     ask("DELETE", "/api/locks/{key}", "?db=3", "", 404);
     ask_about_terraform(&mut ask);

@@ -11,6 +11,7 @@ mod protected_mode;
 mod refusals;
 mod reserved;
 mod roles;
+mod teams;
 mod tls;
 mod upstream_permissions;
 mod users;

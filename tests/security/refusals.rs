@@ -116,10 +116,14 @@ fn assert_routes_are_refused(node: &Lockgate, context: &str) {
     let mut refused = 0;
     for (path, methods) in description["paths"].as_object().unwrap() {
         let is_open = ["/healthz", "/readyz"].contains(&&**path);
+        let is_page = path == "/";
         let path = path.replace("{key}", "pay:1").replace("{name}", "prod");
         let described = methods.as_object().unwrap().keys().map(|method| method.to_uppercase());
-        for method in described.chain(["LOCK", "UNLOCK"].map(String::from)).filter(|_| !is_open) {
-            let mut tokens = vec!["", "Bearer wrong", "Basic Z3Vlc3Q6Z3Vlc3Q="];
+        for method in described
+            .chain(["LOCK", "UNLOCK"].map(String::from))
+            .filter(|method| !(is_open || (is_page && method == "GET")))
+        {
+            let mut tokens = vec!["", "Bearer wrong", "Basic Z3Vlc3Q6d3Jvbmc="];
             tokens.extend((!path.starts_with("/api/terraform-state/")).then_some("Bearer for-terraform-only"));
             for token in tokens {
                 let status = admin.ask_with(&method, &path, &[("authorization", token)], "").status;
@@ -144,7 +148,7 @@ fn with_each_kind_of_users(name: &str, url: &str, server: &RedisServer, check: f
             "admin_token = 'for-administrators'\nterraform.token = 'for-terraform-only'\nterraform.state_dir = {:?}\n{acl}",
             state_dir.path()
         );
-        // On the loopback interface, reading needs no token.
+        // On the loopback interface, health and the metrics need no token.
         let node = Lockgate::serve(&["--upstream", url, "--admin", "0.0.0.0:0"], Some(&config));
         check(&node, &format!("{name}, {kind}"));
         drop(node);

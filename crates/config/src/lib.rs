@@ -39,5 +39,5 @@ pub use tree::{ConfigProblem, SettingOrigin};
 pub use units::{ByteSize, Percent, WaitLimit};
 pub use values::{
     AclLines, AuditFailurePolicy, CertUserField, ClientCertPolicy, CommandLine, DeadlockModeConfig, FileMode,
-    LogFormat, LogLevel, Mode, RuleReclaim, UnavailablePolicy, UpstreamAuth,
+    LogFormat, LogLevel, Mode, NodeSecrets, RuleReclaim, UnavailablePolicy, UpstreamAuth,
 };

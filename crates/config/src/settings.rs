@@ -12,6 +12,7 @@ use crate::networks::IpNetworkSet;
 use crate::units::{ByteSize, MAX_DURATION, Percent, WaitLimit};
 use crate::url::webhook::Webhook;
 use crate::url::{Address, Secret, Upstream};
+use crate::values::NodeSecrets;
 use crate::values::{
     AclLines, AuditFailurePolicy, CertUserField, ClientCertPolicy, DeadlockModeConfig, FileMode, LogFormat, LogLevel,
     Mode, RuleReclaim, ScriptReplyConfig, ScriptSha1, UnavailablePolicy, UpstreamAuth,
@@ -72,7 +73,7 @@ settings! {
         listen_tls: Option<Address> = None;
         /// Address of the admin HTTP server: host:port or "off".
         admin: Option<Address> = Some(Address::Tcp { host: "127.0.0.1".to_owned(), port: 7380 });
-        /// Token for the admin server; if it is empty and clients must log in, the upstream's password takes its place.
+        /// Token with all rights on the admin server; if it is empty, the upstream's password takes its place.
         admin_token: Option<Secret> = None;
         /// Enables POST /api/benchmark.
         admin_benchmark: bool = false;
@@ -219,8 +220,8 @@ settings! {
         heartbeat: Duration = secs(1), range(millis(1), DAY);
         /// Silence after which other nodes consider this one dead.
         timeout: Duration = secs(3), range(millis(1), DAY);
-        /// Secret that signs node messages, the same on all nodes; empty derives it from the upstream's password.
-        secret: Option<Secret> = None;
+        /// Secret that signs node messages, the same on all nodes; empty derives it from the upstream's password. Of a list, the first signs.
+        secret: NodeSecrets = NodeSecrets::default();
         /// Address advertised to clients; empty uses the address that they connected to.
         announce: Option<String> = None;
         /// Address advertised to TLS clients; empty uses announce, with the port of listen_tls in place of that of listen.

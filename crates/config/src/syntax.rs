@@ -8,6 +8,7 @@ use crate::tree::{RawValue, SettingOrigin, TreeError, parse_inline_toml};
 use crate::units::{ByteSize, Percent, UnitParseError, format_duration, format_size, parse_size, try_parse_duration};
 use crate::url::webhook::{Webhook, WebhookUrlError};
 use crate::url::{Address, AddressError, Secret, Upstream, UrlError};
+use crate::values::NodeSecrets;
 use crate::values::{
     AclLines, AuditFailurePolicy, CertUserField, ClientCertPolicy, DeadlockModeConfig, FileMode, LogFormat, LogLevel,
     Mode, RuleReclaim, ScriptReplyConfig, ScriptSha1, UnavailablePolicy, UpstreamAuth,
@@ -233,6 +234,30 @@ impl SettingValue for Option<Secret> {
     }
     fn to_toml(&self) -> String {
         toml_quoted(if self.is_some() { "***" } else { "" })
+    }
+}
+
+impl SettingValue for NodeSecrets {
+    fn from_toml(value: &RawValue) -> Result<Self, ValueError> {
+        let secrets_of = |list: &RawValue| match list {
+            RawValue::List(items) => items.iter().map(|item| Some(Secret(item.value.as_text()?.to_owned()))).collect(),
+            _ => None,
+        };
+        // A secret may begin with `[` too.
+        let listed = parse_stringified_list(value).ok().and_then(|list| secrets_of(&list));
+        let single = || value.as_text().map(|text| Vec::from_iter((!text.is_empty()).then(|| Secret(text.to_owned()))));
+        listed
+            .or_else(single)
+            .map(NodeSecrets)
+            .ok_or_else(|| ValueError::wrong_type(value, "a string, or a list of strings"))
+    }
+    fn to_toml(&self) -> String {
+        let mask = |secret: &Secret| if secret.0.is_empty() { String::new() } else { "***".to_owned() };
+        match &self.0[..] {
+            [] => toml_quoted(""),
+            [secret] => toml_quoted(&mask(secret)),
+            secrets => secrets.iter().map(mask).collect::<Vec<_>>().to_toml(),
+        }
     }
 }
 

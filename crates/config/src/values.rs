@@ -5,6 +5,8 @@ use std::fmt;
 use lockgate_acl::normalize_acl_file;
 use lockgate_resp::commands::lock_scripts::LockScriptReply;
 
+use crate::url::Secret;
+
 /// The locking mode, ordered from most to least active. If the global mode and a rule's mode differ, the less active one applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {
@@ -127,6 +129,17 @@ impl CommandLine {
 impl fmt::Debug for CommandLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "CommandLine({})", self.program)
+    }
+}
+
+/// The secrets of node messages, of which the first signs. An empty one stands for the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeSecrets(pub Vec<Secret>);
+
+impl NodeSecrets {
+    /// Whether messages are signed with the default secret.
+    pub fn signs_with_default(&self) -> bool {
+        self.0.first().is_none_or(|secret| secret.0.is_empty())
     }
 }
 

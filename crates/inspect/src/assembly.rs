@@ -136,7 +136,7 @@ impl Inspection {
 
     /// Emits the events of calls that come after their lease, until dropped.
     pub async fn report_overruns(&self) {
-        report_overruns(&self.history_query.collector, &self.locks.tables.stream).await;
+        report_overruns(&self.history_query, &self.locks.tables.stream).await;
     }
 
     pub fn reports(&self) -> NodeReports<'_> {
@@ -160,14 +160,16 @@ impl Inspection {
 
     pub fn deadlock_reports(&self) -> DeadlockReports<'_> {
         DeadlockReports {
-            rpc: &self.node.rpc,
+            node: &self.node,
             recent: &self.listeners.deadlocks,
             deadlocks: &self.locks.queues.deadlocks,
+            name_access: &self.name_access,
         }
     }
 
     pub fn profile_query(&self) -> ProfileQuery<'_> {
-        ProfileQuery { profile: &self.listeners.profile, node: &self.node, stream: &self.locks.tables.stream }
+        let Tables { stream, wait_queues, .. } = &self.locks.tables;
+        ProfileQuery { profile: &self.listeners.profile, node: &self.node, stream, wait_queues }
     }
 
     pub fn holder_list(&self) -> HolderList<'_> {

@@ -79,11 +79,16 @@ impl Locks {
         };
         loop {
             tokio::time::sleep(Duration::from_millis(SILENT_END_INTERVAL_MS)).await;
-            for notices in holds.take_notices().into_iter().filter(|_| !self.node.membership.is_alone()) {
-                self.node.rpc.broadcast(&RpcRequest::HoldNotices { notices });
-            }
+            self.send_hold_notices();
             holds.report_unreleased();
             stream.end_silent_waits(self.node.clock.now(), &clients);
+        }
+    }
+
+    /// Tells the peers what this node has done to the holds that they have granted.
+    pub fn send_hold_notices(&self) {
+        for notices in self.tables.holds.take_notices().into_iter().filter(|_| !self.node.membership.is_alone()) {
+            self.node.rpc.broadcast(&RpcRequest::HoldNotices { notices });
         }
     }
 

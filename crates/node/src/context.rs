@@ -37,7 +37,7 @@ impl Node {
         let me = local_node(&settings, clock.unix_us_at(MonotonicTime::default()));
         let store = new_store(&settings, &me, leases);
         let events = EventHub::new(me.id.clone(), settings.event_buffer_size);
-        let membership = Arc::new(Membership::new(me, settings.signing_key.clone()));
+        let membership = Arc::new(Membership::new(me, settings.signing_key.clone(), &settings.other_accepted_keys));
         membership.roster().roster_db = store.leases().roster_db().clone();
         let confirmation = MasterConfirmation::new(clock.origin(), settings.failover.grace_ms);
         Node {

@@ -35,7 +35,7 @@ pub fn spawn_password_reader(config: &Config, lock_service: &Arc<LockService>) -
         source,
         password,
         interval: if is_file { FILE_POLL_INTERVAL } else { config.upstream_password_refresh },
-        is_signing_secret: is_file && config.nodes.secret.is_none(),
+        is_signing_secret: is_file && config.nodes.secret.signs_with_default(),
         lock_service: Arc::downgrade(lock_service),
     };
     std::thread::Builder::new().name("password".to_owned()).spawn(move || reader.run()).map(drop)

@@ -94,8 +94,8 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
         host_id: host_id().unwrap_or_default(),
         host_name: host_name(),
         may_mirror_users: config.acl.may_mirror_users(),
-        signing_key: node_signing_secret(config)
-            .map_or_else(SigningKey::default, |secret| SigningKey::from_secret(secret.as_bytes())),
+        signing_key: node_key(config, config.nodes.secret.0.first().map_or("", |secret| &secret.0)),
+        other_accepted_keys: config.nodes.secret.0.iter().skip(1).map(|secret| node_key(config, &secret.0)).collect(),
         key_layout: match &config.upstream {
             Upstream::Cluster(_) => KeyLayout::BySlot,
             _ => KeyLayout::PerDatabase,
@@ -105,12 +105,13 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
     }
 }
 
-/// The secret with which Lockgate nodes sign their messages to each other: `nodes.secret`, or else the upstream's password. A command's
-/// token differs from node to node.
-fn node_signing_secret(config: &Config) -> Option<String> {
-    let password =
-        config.upstream.password().filter(|_| config.upstream_password_command.is_none()).map(Password::current);
-    config.nodes.secret.as_ref().map(|secret| secret.0.clone()).or(password).filter(|secret| !secret.is_empty())
+/// The key of node messages for an entry of `nodes.secret`. An empty one stands for the upstream's password, but not for a command's token,
+/// which differs from node to node.
+fn node_key(config: &Config, secret: &str) -> SigningKey {
+    let password = config.upstream.password().filter(|_| config.upstream_password_command.is_none());
+    let secret =
+        if secret.is_empty() { password.map(Password::current).unwrap_or_default() } else { secret.to_owned() };
+    if secret.is_empty() { SigningKey::default() } else { SigningKey::from_secret(secret.as_bytes()) }
 }
 
 /// The address that the configuration gives TLS clients. `bound` has the addresses of the plain and the TLS listener.

@@ -11,7 +11,7 @@ use crate::discovery::MasterNames;
 use crate::drain::{ReloadPrompts, ShutdownRedirect};
 use crate::settings::lock_key_rules;
 use crate::unsent_subscriptions::UnsentSubscriptions;
-use crate::users::{AclAccounts, AuthThrottle, LocalUpstream, LoginRequirement};
+use crate::users::{AclAccounts, AuthThrottle, LocalUpstream, LoginRequirement, SignedIn};
 use crate::warmup::LinkWarmupChannels;
 use lockgate_acl::KnownScripts;
 use lockgate_config::url::Upstream;
@@ -58,6 +58,7 @@ pub struct SharedState {
     pub auth_throttle: AuthThrottle,
     pub login_requirement: LoginRequirement,
     pub local_upstream: LocalUpstream,
+    pub signed_in: SignedIn,
     /// Increases when the directory of nodes has changed. All sessions are then woken.
     pub directory_version: AtomicU64,
     pub master_names: Mutex<MasterNames>,
@@ -167,8 +168,7 @@ pub fn build_shared_state(
         lock_service.events().webhook_outbox();
     }
     let client_name = shared_link_name(lock_service.node_id());
-    let capabilities = lock_service.capabilities().clone();
-    let links = LinkSettings { client_name, capabilities, ..links };
+    let links = LinkSettings { client_name, capabilities: lock_service.capabilities().clone(), ..links };
     Arc::new(SharedState {
         startup_config: config.clone(),
         topology: Topology::new(authority),
@@ -192,6 +192,7 @@ pub fn build_shared_state(
         auth_throttle: AuthThrottle::new(config.limits.auth_delay.unwrap_or_default()),
         login_requirement: LoginRequirement::default(),
         local_upstream: LocalUpstream::default(),
+        signed_in: SignedIn::default(),
         directory_version: AtomicU64::new(0),
         master_names: Mutex::default(),
         has_lettuce_subscribers: AtomicBool::new(false),

@@ -55,6 +55,10 @@ impl Worker {
             ..shared.router_context()
         };
         let router = Router::new(context, shared.topology.watch_master());
+        Worker::with_router(shared, router)
+    }
+
+    pub(crate) fn with_router(shared: Arc<SharedState>, router: Rc<Router>) -> Rc<Worker> {
         let keys = shared.lock_service.lock_key_rules();
         let lock_key_rules = RefCell::new((keys.version(), Rc::new(keys.read(LockKeyRules::clone))));
         let dead_client_monitor = DeadPeerMonitor::new(shared.startup_config.client_timeout.unwrap_or_default());
@@ -83,6 +87,10 @@ impl Worker {
     /// This worker's connections to the current master.
     pub(crate) fn links(&self) -> Rc<ServerLinks> {
         self.router.master()
+    }
+
+    pub fn router(&self) -> &Rc<Router> {
+        &self.router
     }
 
     pub fn registry(&self) -> &Arc<ClientRegistry> {

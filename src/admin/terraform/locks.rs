@@ -78,7 +78,7 @@ impl TerraformLock<'_> {
                      the max_ttl or max_hold of the lock's rule)"
                 ),
                 None => format!(
-                    "on a quorum and with failover.strict, a lock cannot last until it is unlocked; add a ttl that \
+                    "on a quorum, with failover.strict and for a user with a limit, a lock cannot last until it is unlocked; add a ttl that \
                      outlasts the run to lock_address, up to ttl={longest} (max_ttl)"
                 ),
             };

@@ -180,7 +180,7 @@ fn secrets_keep_their_bytes_unless_they_cannot_work() {
         SourcesBuilder::new().with_env("LOCKGATE_ADMIN_TOKEN", "token\r\n").with_env("LOCKGATE_NODES__SECRET", "s\n");
     let LoadedConfig { config, warnings: notes, .. } = output.load();
     assert_eq!(
-        (config.admin_token.expect("set").0, config.nodes.secret.expect("set").0),
+        (config.admin_token.expect("set").0, config.nodes.secret.0[0].0.clone()),
         ("token".into(), "s\n".into())
     );
     assert!(notes[0].starts_with("nodes.secret: the secret begins or ends with whitespace"), "{notes:?}");

@@ -98,6 +98,14 @@ impl Authorizer {
         }
     }
 
+    /// Like [`Self::can_read_key`], for all keys of all databases.
+    pub fn can_read_all_keys(&self) -> bool {
+        match self {
+            Authorizer::Upstream => true,
+            Authorizer::Local(permissions) => permissions.user().can_access_all_keys(false),
+        }
+    }
+
     /// Whether the upstream server checks the permissions for `command`. With Lockgate's own ACL users, it does so only for scripts.
     pub fn is_checked_upstream(&self, command: &[u8]) -> bool {
         match self {

@@ -3,12 +3,14 @@
 use crate::arguments::to_single_line;
 use crate::commands::catalog::{Catalog, Command, CommandId, CommandLookup};
 use crate::commands::channels::ChannelUsage;
-use crate::commands::key_refs::KeyArgs;
+use crate::commands::key_refs::{KeyArgs, KeyPermission};
+use crate::commands::own::PatternUse;
 use crate::commands::reported_keys::ReportedKeys;
 use crate::dialect::Dialect;
 use crate::log::AclLogReason;
 use crate::rules::selector::Selector;
 use crate::rules::user::User;
+use lockgate_resp::commands::lock_args::LockCommand;
 
 const UNKNOWN_KEYS_MESSAGE: &[u8] =
     b"this user may use only some keys, and the upstream has not named those of this command; \
@@ -124,7 +126,15 @@ fn first_denial(
     if !command.is_no_auth && !selector.commands.allows(request.command, args) {
         return Some((DenialKind::Command, 0));
     }
-    if !selector.all_keys && command.keys.has_keys() {
+    if command.pattern_use == Some(PatternUse::Changes) {
+        let is_allowed = args.get(1).is_some_and(|pattern| selector.allows_pattern(pattern, KeyPermission::WRITE));
+        return (!is_allowed).then_some((DenialKind::Key, 1));
+    }
+    let is_search = || {
+        command.pattern_use == Some(PatternUse::MaySearch)
+            && matches!(LockCommand::parse(args), Ok(LockCommand::History(history)) if history.is_glob)
+    };
+    if !selector.all_keys && command.keys.has_keys() && !is_search() {
         let keys = keys.get_or_insert_with(|| command.keys.find(args));
         if keys.is_incomplete() {
             return Some((DenialKind::UnknownKeys, 0));

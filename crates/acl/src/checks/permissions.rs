@@ -101,6 +101,12 @@ impl ClientPermissions {
         &self.script_policy
     }
 
+    /// Whether the user may run the command `argv` in the database `db` if it has the right keys.
+    pub fn may_run_on_some_keys(&self, argv: &[&[u8]], db: Db) -> bool {
+        let CommandLookup::Command(id) = self.users.catalog().find(argv) else { return false };
+        self.user.selectors.iter().any(|selector| selector.allows_database(db) && selector.commands.allows(id, argv))
+    }
+
     /// Authorizes a complete multibulk command in the database `db`.
     pub(crate) fn authorize(&self, command: &[u8], db: Db, keys: Option<&ReportedKeys>) -> Result<(), Box<Refusal>> {
         if self.allows_everything {

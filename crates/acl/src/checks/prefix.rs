@@ -14,7 +14,7 @@ pub(crate) fn authorize_partial_command(
     count: usize,
 ) -> Option<Result<(), Denial>> {
     let command = catalog.command(request.command);
-    if command.nested_command_index.is_some() {
+    if command.nested_command_index.is_some() || command.pattern_use.is_some() {
         return None;
     }
     // Key positions are irrelevant if a selector allows the command on all keys, channels and databases.

@@ -8,6 +8,7 @@ use super::command_info::{self, CommandInfo};
 use super::databases::DatabaseScope;
 use super::key_refs::KeyArgs;
 use super::keys::KeyFinder;
+use super::own::PatternUse;
 use super::tips::Tips;
 use super::{builtin, command_reply};
 use lockgate_resp::commands::CommandTableError;
@@ -48,6 +49,7 @@ pub struct Command {
     /// For `LOCK.GUARD`, the argument index of the command that it wraps. The wrapped command is authorized too.
     pub(crate) nested_command_index: Option<usize>,
     pub(crate) indirect_key_access: IndirectKeyAccess,
+    pub(crate) pattern_use: Option<PatternUse>,
 }
 
 /// Data that a command can access without naming it in its arguments.
@@ -177,6 +179,7 @@ impl Catalog {
             database_scope,
             nested_command_index: info.nested_command_index,
             indirect_key_access: IndirectKeyAccess::for_command(&lower),
+            pattern_use: PatternUse::for_command(&lower),
         });
         self.by_name.insert(lower.into_bytes().into(), id);
         let subcommands = info.subcommands.into_iter().filter_map(|info| self.add(info, Some(id))).collect();

@@ -7,6 +7,7 @@ use crate::commands::catalog::{Catalog, CommandId};
 use crate::commands::category::Categories;
 use crate::commands::key_refs::KeyPermission;
 use crate::dialect::Dialect;
+use lockgate_resp::commands::glob::CompiledGlob;
 
 /// A `+name` or `-name` rule as it was given. The name is a command, or a category with its `@` prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -257,6 +258,13 @@ impl Selector {
     pub fn allows_key(&self, key: &[u8], permission: KeyPermission) -> bool {
         self.all_keys
             || self.keys.iter().any(|known| known.permission.contains(permission) && known.pattern.matches(key))
+    }
+
+    /// Whether one of its patterns allows every key that matches `pattern`.
+    pub fn allows_pattern(&self, pattern: &[u8], permission: KeyPermission) -> bool {
+        let pattern = CompiledGlob::new(pattern);
+        let covers = |known: &KeyPattern| CompiledGlob::new(known.pattern.text()).covers(&pattern);
+        self.all_keys || self.keys.iter().any(|known| known.permission.contains(permission) && covers(known))
     }
 
     pub fn can_read_all_keys(&self) -> bool {

@@ -85,8 +85,8 @@ fn check_secret_whitespace(config: &mut Config, diagnostics: &mut Diagnostics) {
     // The upstream password and the node secret only get a warning: Redis or other nodes may expect the whitespace too.
     let password_key = PasswordSource::of_config(config).map_or("upstream", |source| source.setting());
     let password = config.upstream.password().map(Password::current);
-    let node_secret = config.nodes.secret.as_ref().map(|secret| secret.0.as_str());
-    for (key, secret) in [(password_key, password.as_deref()), ("nodes.secret", node_secret)] {
+    let node_secrets = config.nodes.secret.0.iter().map(|secret| ("nodes.secret", Some(secret.0.as_str())));
+    for (key, secret) in std::iter::once((password_key, password.as_deref())).chain(node_secrets) {
         diagnostics.warnings.extend(secret.and_then(secret_format_warning).map(|warning| format!("{key}: {warning}")));
     }
 }

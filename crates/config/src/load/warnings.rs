@@ -52,9 +52,14 @@ fn warn_about_long_guard(config: &Config, origin: Option<&SettingOrigin>, warnin
 }
 
 fn warn_about_unsigned_messages(config: &Config, warnings: &mut Vec<String>) {
-    if config.upstream_password_command.is_some() && config.nodes.secret.is_none() {
+    if config.upstream_password_command.is_some() && config.nodes.secret.signs_with_default() {
         let warning = "node messages are not signed, because each node may get another token from \
                        upstream_password_command; set the same nodes.secret on all nodes";
+        warnings.push(warning.to_owned());
+    }
+    if config.nodes.secret.0.len() > 1 && config.nodes.secret.0.iter().any(|secret| secret.0.is_empty()) {
+        let warning = "nodes.secret has an empty entry, so nodes without a secret are accepted too; remove the entry \
+                       once all nodes sign with the new secret";
         warnings.push(warning.to_owned());
     }
 }

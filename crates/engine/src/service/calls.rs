@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::{Db, Fence, LockKey};
+use lockgate_inspect::query::query_slow_log;
 use lockgate_libraries::forwarded::WriteObserver;
 use lockgate_libraries::set_nx::{self, SetNxCall};
 use lockgate_locks::call::acquire::AcquireCall;
@@ -242,7 +243,9 @@ impl LockService {
                 Box::pin(release::release_all(&locks.calls.releaser, ctx, keys.into_iter().map(at).collect(), owner))
                     .await
             }
-            LockCommand::SlowLog(args) => Ok(inspection.listeners.stats.slow_log.run_command(args)),
+            LockCommand::SlowLog(args) => {
+                Box::pin(query_slow_log(&inspection.listeners.stats.slow_log, &inspection.name_access, ctx, args)).await
+            }
             LockCommand::Stats => Ok(Box::pin(self.stats_reply(ctx)).await),
             LockCommand::Nodes => Ok(self.inspection.reports().nodes_reply()),
             LockCommand::Health => {
@@ -250,9 +253,9 @@ impl LockService {
             }
             LockCommand::EndGuard => Ok(LockReply::Integer(Box::pin(self.recovery.end_guards()).await.into())),
             LockCommand::Cleanup => Box::pin(locks.cleanup.run_cleanup_command(&ctx.client_link)).await,
-            LockCommand::Graph => Ok(Box::pin(self.inspection.deadlock_reports().wait_graph_reply()).await),
+            LockCommand::Graph => Box::pin(self.inspection.deadlock_reports().wait_graph_reply(ctx)).await,
             LockCommand::Deadlocks { count } => {
-                Ok(Box::pin(self.inspection.deadlock_reports().history_reply(count)).await)
+                Box::pin(self.inspection.deadlock_reports().history_reply(ctx, count)).await
             }
         }
     }

@@ -15,6 +15,7 @@ use lockgate_locks::confirmation::peer_state;
 use lockgate_locks::context::RequestContext;
 use lockgate_locks::wait_queues::send_queue_positions;
 use lockgate_node::Node;
+use lockgate_node::error::LockError;
 use lockgate_node::peers::{Membership, PeerConfigSync};
 use lockgate_node::settings::{LockKeyRules, ReloadableRules, UserLimits};
 use lockgate_store::{CLOCK_READING_DELAY_MAX_US, ChangeHints, KeyLayout};
@@ -99,10 +100,20 @@ impl LockService {
         &self.node.settings.user_limits
     }
 
-    /// The longest lease that a call of `user` gets on the key `name` although it is exempt from the limits. `None` if it gets any.
-    pub fn required_lease_limit_ms(&self, name: &[u8], user: &[u8]) -> Option<u64> {
+    /// The longest lease that a call of `user` gets on the key `name`, which may be exempt from most limits. `None` if it gets any.
+    pub fn lease_limit_ms(&self, name: &[u8], user: &[u8], is_exempt: bool) -> Option<u64> {
         let settings = &self.node.settings;
-        settings.needs_lease_limit().then(|| settings.lease_limit(name, user).max_ms)
+        let max_ms = settings.lease_limit(name, user).max_ms;
+        (max_ms < u64::MAX && (!is_exempt || settings.needs_lease_limit())).then_some(max_ms)
+    }
+
+    /// Whether the client may read each of the keys `names`.
+    pub async fn check_readable(&self, ctx: &RequestContext, names: &[&[u8]]) -> Result<Vec<bool>, LockError> {
+        Ok(lockgate_inspect::query::check_readable(ctx, names.iter().copied()).await?)
+    }
+
+    pub fn is_frozen(&self, key: &LockKey) -> bool {
+        self.node.store.freezes().find(key).is_some()
     }
 
     /// Whether a `[[lock_keys]]` rule declares the key to be a lock.

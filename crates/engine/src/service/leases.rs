@@ -53,6 +53,7 @@ impl LockService {
                     "stopping before some locks of closed connections are released; they last until their leases end"
                 );
             }
+            self.locks.send_hold_notices();
             let stop = OrderlyStop {
                 recovery: &self.recovery,
                 router,

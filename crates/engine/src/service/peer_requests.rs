@@ -86,7 +86,13 @@ impl LockService {
             R::LocksOfOwner { owner } => origin.respond::<query::LocksOfOwner>(deadlocks.keys_held_by(&owner)),
             R::VerifyVictim { call } => origin.respond::<query::VerifyVictim>(deadlocks.on_suspected_victim(call)),
             R::FirstWaiter { key } => origin.respond::<query::FirstWaiter>(deadlocks.first_waiter(&key)),
-            R::WaitEdges => origin.respond::<query::WaitEdges>(inspection.deadlock_reports().edges_for_peer()),
+            R::WaitEdges => origin.respond::<query::WaitEdges>(inspection.deadlock_reports().edges_for_peer(None)),
+            R::WaitEdgesInDb { db } => {
+                origin.respond::<query::WaitEdgesInDb>(inspection.deadlock_reports().edges_for_peer(Some(db)))
+            }
+            R::DeadlocksInDb { db } => {
+                origin.respond::<query::DeadlocksInDb>(inspection.deadlock_reports().history_in_db(db))
+            }
             R::DeadlockHistory { max } => {
                 origin.respond::<query::DeadlockHistory>(Rows(inspection.deadlock_reports().local_history(max)))
             }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::MonotonicTime;
+use lockgate_core::mode::LockMode;
 use lockgate_locks::events::EndedWait;
 use lockgate_node::hold_id::HoldId;
 use lockgate_telemetry::events::{LockCallOutcome, OtherHolder};
@@ -26,11 +27,15 @@ pub enum HistoryKind {
     /// An overrun during which another owner had the lock.
     Overlap,
     Superseded,
+    /// A peer has ended the hold, or may have. It is never shown, and stands in for that peer's event once the peer has stopped.
+    EndedByPeer,
+    /// Follows the grant of a counted hold, with its mode in place of an owner. The timeline moves that into the grant.
+    Permits,
 }
 
 impl HistoryKind {
     /// Indexed by discriminant.
-    pub const ALL: [(HistoryKind, &'static str); 12] = [
+    pub const ALL: [(HistoryKind, &'static str); 14] = [
         (HistoryKind::Acquired, "acquired"),
         (HistoryKind::Released, "released"),
         (HistoryKind::Forced, "forced"),
@@ -43,15 +48,17 @@ impl HistoryKind {
         (HistoryKind::Overrun, "overrun"),
         (HistoryKind::Overlap, "overlap"),
         (HistoryKind::Superseded, "superseded"),
+        (HistoryKind::EndedByPeer, "ended_by_peer"),
+        (HistoryKind::Permits, "permits"),
     ];
 
     pub fn ends_hold(self) -> bool {
-        use HistoryKind::{Expired, Forced, Lost, Released, Transferred};
-        matches!(self, Released | Forced | Transferred | Expired | Lost)
+        use HistoryKind::{EndedByPeer, Expired, Forced, Lost, Released, Transferred};
+        matches!(self, Released | Forced | Transferred | Expired | Lost | EndedByPeer)
     }
 
     pub fn begins_or_ends_hold(self) -> bool {
-        self == HistoryKind::Acquired || self.ends_hold()
+        matches!(self, HistoryKind::Acquired | HistoryKind::Permits) || self.ends_hold()
     }
 
     pub fn name(self) -> &'static str {
@@ -113,6 +120,8 @@ pub struct HistoryEntry {
     pub other: Option<OtherHolder>,
     /// The Unix time at which the first lease of a grant ends. Only the audit log has it.
     pub lease_end_us: Option<u64>,
+    /// Set for the grant of a counted hold.
+    pub counted: Option<LockMode>,
 }
 
 impl HistoryEntry {
@@ -121,6 +130,17 @@ impl HistoryEntry {
         let owner = Vec::new();
         let client = ClientLabel::default();
         let node = node.clone();
-        HistoryEntry { kind, at_us, owner, hold, elapsed_ms: None, client, node, other: None, lease_end_us: None }
+        HistoryEntry {
+            kind,
+            at_us,
+            owner,
+            hold,
+            elapsed_ms: None,
+            client,
+            node,
+            other: None,
+            lease_end_us: None,
+            counted: None,
+        }
     }
 }

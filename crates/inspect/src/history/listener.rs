@@ -24,6 +24,13 @@ impl HistoryLog {
                 let elapsed_us = waited_us.or((!is_script).then_some(0));
                 let client = Some(&client.label);
                 self.record(key, &HistoryEvent { kind: HistoryKind::Acquired, at, owner, hold, elapsed_us, client });
+                if let GrantKind::Acquire { mode, .. } = kind
+                    && mode.limit().is_some()
+                {
+                    let mut text = Vec::new();
+                    mode.write(&mut text);
+                    self.record(key, &HistoryEvent { hold, ..HistoryEvent::new(HistoryKind::Permits, &text, at) });
+                }
             }
             Event::HoldEnded { key, owner, ended, held_us } => {
                 if let Some(kind) = kind_of_end(ended.cause) {
@@ -33,6 +40,10 @@ impl HistoryLog {
             }
             Event::LeaseRanOut { key_hash, hold } => {
                 let event = HistoryEvent { hold: Some(hold), ..HistoryEvent::new(HistoryKind::Expired, b"", at) };
+                self.record_by_hash(key_hash, None, &event);
+            }
+            Event::HoldEndedByPeer { key_hash, hold } => {
+                let event = HistoryEvent { hold: Some(hold), ..HistoryEvent::new(HistoryKind::EndedByPeer, b"", at) };
                 self.record_by_hash(key_hash, None, &event);
             }
             Event::Overrun { key, owner, overrun } => {

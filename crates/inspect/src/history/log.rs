@@ -36,7 +36,7 @@ impl HistoryLog {
     #[inline]
     pub fn record(&self, key: &LockKey, event: &HistoryEvent<'_>) {
         // The end of a hold needs no name, because a search finds the key through the hold's grant.
-        let has_name = !matches!(event.kind, HistoryKind::Released | HistoryKind::Expired);
+        let has_name = !matches!(event.kind, HistoryKind::Released | HistoryKind::Expired | HistoryKind::Permits);
         let name = has_name.then(|| (key.db, key.lock_name()));
         match key.holder() {
             None => self.record_by_hash(key.cached_hash(), name, event),

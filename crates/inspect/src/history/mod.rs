@@ -8,4 +8,4 @@ mod timeline;
 
 pub use event::{HistoryEntry, HistoryEvent, HistoryKind};
 pub use log::HistoryLog;
-pub use timeline::{find_grants_held_at, find_overrun, is_same_hold, merge_timeline};
+pub use timeline::{find_grants_held_at, find_overrun, is_same_hold, merge_timeline, name_other_holders};

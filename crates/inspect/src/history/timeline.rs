@@ -5,6 +5,7 @@
 //! nothing does, because that node may have seen the release.
 
 use lockgate_core::domain::Fence;
+use lockgate_core::mode::LockMode;
 use lockgate_locks::holds::LEASE_END_LAG_MS;
 use lockgate_node::hold_id::HoldId;
 use lockgate_node::token_digest::is_same_owner;
@@ -19,15 +20,20 @@ struct Hold {
     id: HoldId,
     grant: HistoryEntry,
     is_released: bool,
-    /// The latest end of its lease that a node has recorded.
+    /// The latest end of its lease that a node has recorded, or else that a peer has ended it.
     lease_end: Option<HistoryEntry>,
 }
 
 impl Hold {
     fn is_subject_of(&self, entry: &HistoryEntry) -> bool {
         // Many holds can have the same `SET NX` value, and only the granting node records the end of such a lease.
-        let is_other_node = entry.kind == HistoryKind::Expired && entry.node != self.grant.node;
+        let is_other_node =
+            matches!(entry.kind, HistoryKind::Expired | HistoryKind::EndedByPeer) && entry.node != self.grant.node;
         entry.hold == Some(self.id) && (self.id.fence().is_some() || !is_other_node)
+    }
+
+    fn is_ended_by_peer(&self) -> bool {
+        self.lease_end.as_ref().is_some_and(|end| end.kind == HistoryKind::EndedByPeer)
     }
 
     /// Adds what only the grant knows to an event that ends this hold.
@@ -47,7 +53,7 @@ impl Hold {
 pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: &[HoldId]) -> Vec<HistoryEntry> {
     entries.sort_by_key(|entry| entry.at_us);
     let mut holds = Vec::<Hold>::new();
-    let mut timeline = Vec::new();
+    let mut timeline = Vec::<HistoryEntry>::new();
     for mut entry in entries {
         match (entry.kind, find_hold(&holds, &entry)) {
             (HistoryKind::Acquired, Some(at)) if holds[at].id.is_in_group() && entry.hold.is_some() => {
@@ -62,9 +68,15 @@ pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: &[HoldId]) -> Vec
                 }
                 timeline.push(entry);
             }
-            (HistoryKind::Expired, Some(at)) => holds[at].lease_end = Some(entry),
+            (HistoryKind::Permits, _) => {
+                let grant =
+                    timeline.iter_mut().rfind(|grant| grant.kind == HistoryKind::Acquired && grant.hold == entry.hold);
+                grant.into_iter().for_each(|grant| grant.counted = LockMode::parse(&entry.owner));
+            }
+            (HistoryKind::Expired, Some(at)) if holds[at].is_ended_by_peer() => {}
+            (HistoryKind::Expired | HistoryKind::EndedByPeer, Some(at)) => holds[at].lease_end = Some(entry),
             // Without the grant, the release may be missing too.
-            (HistoryKind::Expired, None) => {}
+            (HistoryKind::Expired | HistoryKind::EndedByPeer, None) => {}
             // For example, the connection of an `EPHEMERAL` lock closes after another one has released it.
             (HistoryKind::Released, Some(at)) if holds[at].is_released => {}
             (HistoryKind::Released | HistoryKind::Forced | HistoryKind::Transferred, Some(at)) => {
@@ -84,13 +96,17 @@ pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: &[HoldId]) -> Vec
     timeline.extend(holds.iter().enumerate().filter_map(|(at, hold)| expiry(hold, successor(&holds, at), current)));
     timeline.sort_by_key(|entry| entry.at_us);
     timeline.reverse();
+    name_other_holders(&mut timeline);
+    timeline
+}
+
+/// Gives each overlap its other holder, if it has none yet. `timeline` is newest first.
+pub fn name_other_holders(timeline: &mut [HistoryEntry]) {
     for at in 0..timeline.len() {
-        if let (HistoryEntry { kind: HistoryKind::Overlap, owner, .. }, earlier) = (&timeline[at], &timeline[at + 1..])
-        {
-            timeline[at].other = find_overrun(earlier, owner).and_then(|overrun| overrun.other);
+        if let HistoryEntry { kind: HistoryKind::Overlap, owner, other: None, .. } = &timeline[at] {
+            timeline[at].other = find_overrun(&timeline[at + 1..], owner).and_then(|overrun| overrun.other);
         }
     }
-    timeline
 }
 
 fn fence(entry: &HistoryEntry) -> Option<Fence> {
@@ -145,7 +161,7 @@ impl Overrun<'_> {
 /// it. `None` also if its overrun is already recorded.
 pub fn find_overrun<'a>(timeline: &'a [HistoryEntry], owner: &[u8]) -> Option<Overrun<'a>> {
     let is_about_hold = |entry: &HistoryEntry| {
-        entry.owner == owner
+        is_same_owner(&entry.owner, owner)
             && !matches!(
                 entry.kind,
                 HistoryKind::Timeout
@@ -160,7 +176,7 @@ pub fn find_overrun<'a>(timeline: &'a [HistoryEntry], owner: &[u8]) -> Option<Ov
     let is_shared = |entry: &HistoryEntry| entry.hold.is_some_and(HoldId::is_in_group);
     let is_rival =
         |entry: &&HistoryEntry| entry.kind == HistoryKind::Acquired && !(is_shared(entry) && is_shared(last_event));
-    let other = timeline[..at].iter().rfind(is_rival);
+    let other = find_grant_beyond_limit(timeline, at).or_else(|| timeline[..at].iter().rfind(is_rival));
     let ended_at_us = match last_event.kind {
         HistoryKind::Expired => last_event.at_us,
         HistoryKind::Acquired => other?.at_us,
@@ -168,6 +184,28 @@ pub fn find_overrun<'a>(timeline: &'a [HistoryEntry], owner: &[u8]) -> Option<Ov
     };
     let other = other.map(|grant| OtherHolder { owner: grant.owner.clone(), client: grant.client.clone() });
     Some(Overrun { last_event, ended_at_us, other })
+}
+
+/// If the event at `at` is about a counted hold: the first later grant that would not have fitted beside that hold.
+fn find_grant_beyond_limit(timeline: &[HistoryEntry], at: usize) -> Option<&HistoryEntry> {
+    timeline[at].hold.filter(|hold| hold.is_in_group())?;
+    let is_own = |entry: &HistoryEntry| is_same_hold(entry, &timeline[at]);
+    let own_at = at + timeline[at..].iter().position(|entry| entry.kind == HistoryKind::Acquired && is_own(entry))?;
+    let own_mode = timeline[own_at].counted?;
+    let limit = own_mode.limit()?;
+    let mut others = Vec::<&HistoryEntry>::new();
+    let searched = timeline.iter().enumerate().take(own_at + HOLDS_SEARCHED_MAX);
+    for (index, entry) in searched.rev().filter(|(_, entry)| entry.kind.begins_or_ends_hold() && !is_own(entry)) {
+        others.retain(|grant| !is_same_hold(grant, entry));
+        if entry.kind == HistoryKind::Acquired {
+            others.push(entry);
+            let used: u64 = others.iter().map(|grant| grant.counted.map_or(0, LockMode::permits)).sum();
+            if index < own_at && (entry.counted.is_none() || used + own_mode.permits() > limit) {
+                return Some(entry);
+            }
+        }
+    }
+    None
 }
 
 /// The next hold that cannot overlap the one at `at`.
@@ -248,6 +286,25 @@ mod tests {
         assert_eq!(overrun.other.unwrap().owner, b"bob");
         assert!(find_overrun(&timeline, b"bob").is_none());
         assert!(find_overrun(&[bob, entry(Released, 20, "ann", first), ann], b"ann").is_none());
+    }
+
+    #[test]
+    fn a_counted_hold_is_overrun_beside_the_first_grant_that_needed_its_permits() {
+        let rival_of_ann = |limit| {
+            let mut mode = Vec::new();
+            LockMode::counted(limit, 1).unwrap().write(&mut mode);
+            let hold = |fence| Some(HoldId::from_fence(Fence(fence)).in_group());
+            let grant = |at_ms, owner, fence| {
+                let permits =
+                    HistoryEntry { owner: mode.clone(), ..entry(HistoryKind::Permits, at_ms, "", hold(fence)) };
+                [entry(Acquired, at_ms, owner, hold(fence)), permits]
+            };
+            let mut entries =
+                [grant(10, "ann", 1), grant(30, "bob", 2), grant(50, "cat", 3), grant(60, "dan", 4)].concat();
+            entries.extend([entry(Expired, 31, "", hold(1)), entry(Released, 40, "bob", hold(2))]);
+            find_overrun(&merge_timeline(entries, &[]), b"ann").unwrap().other.map(|other| other.owner)
+        };
+        assert_eq!([1, 2, 3].map(rival_of_ann), [Some(b"bob".to_vec()), Some(b"dan".to_vec()), None]);
     }
 
     #[test]

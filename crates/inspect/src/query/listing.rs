@@ -32,7 +32,8 @@ const LISTED_OWNERS_MAX: usize = 100;
 /// A list includes at most this many keys that the scan has not found, but that have waiters.
 const CONTENDED_KEYS_MAX: usize = 100;
 /// It does not repeat the name, which can be a secret such as a session's ID.
-const DATA_KEY_ERROR: &str = "ERR this key is not a lock";
+const DATA_KEY_ERROR: &str = "ERR this key is not a lock, as far as Lockgate knows; if it is a library's lock without a \
+    timeout, a [[lock_keys]] rule that matches it makes it one";
 
 struct DescribedLock {
     held: Option<HeldLock>,

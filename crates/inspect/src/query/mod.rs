@@ -15,6 +15,7 @@ mod observe;
 mod outage;
 mod profile;
 mod queue_lengths;
+mod slow_log;
 mod unlisted;
 mod waiters;
 
@@ -26,8 +27,9 @@ pub use known_locks::LockDirectory;
 pub use listing::LockListing;
 pub use local_waiters::LocalWaiters;
 pub use lock_scan::{LockScanner, Viewer};
-pub use name_access::{NameAccess, VisibleNames};
+pub use name_access::{NameAccess, VisibleNames, check_readable};
 pub use observe::LockObserver;
 pub use profile::ProfileQuery;
 pub use queue_lengths::{QueueLengths, WaiterCounts};
+pub use slow_log::query_slow_log;
 pub use waiters::WaiterCommands;

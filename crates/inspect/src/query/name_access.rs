@@ -78,13 +78,14 @@ impl NameAccess {
         VisibleNames::Only(patterns.into_iter().collect())
     }
 
-    async fn may_read_all(&self, ctx: &RequestContext) -> bool {
-        // The admin server shows all locks.
+    /// Whether the caller may read all keys of all databases.
+    pub async fn may_read_all(&self, ctx: &RequestContext) -> bool {
+        // The admin token shows all locks.
         if !ctx.may_see_data {
             return true;
         }
         if ctx.authorizer.uses_local_users() {
-            return ctx.authorizer.can_read_key(ANY_KEY.as_bytes(), ctx.db);
+            return ctx.authorizer.can_read_all_keys();
         }
         let answer = self.probe(ctx, [ANY_KEY.as_bytes()]).await.map(|answers| answers == [true]);
         let mut last_answers = self.last_answers.lock();
@@ -117,6 +118,20 @@ pub async fn check_readable<'a>(
         None => try_join_all(names.iter().map(|name| try_read(&ctx.client_link, name))).await?,
     };
     Ok(names.iter().zip(verdicts).map(|(name, verdict)| verdict && ctx.authorizer.can_read_key(name, ctx.db)).collect())
+}
+
+/// Keeps those of `items` for which the caller may read all the keys that `names_of` gives.
+pub async fn retain_readable<T>(
+    ctx: &RequestContext,
+    items: &mut Vec<T>,
+    names_of: impl Fn(&T) -> &[Vec<u8>],
+) -> Result<(), StoreError> {
+    let mut names: Vec<Vec<u8>> = items.iter().flat_map(&names_of).cloned().collect();
+    names.sort_unstable();
+    names.dedup();
+    let verdicts = check_readable(ctx, names.iter().map(Vec::as_slice)).await?;
+    items.retain(|item| names_of(item).iter().all(|name| names.binary_search(name).is_ok_and(|at| verdicts[at])));
+    Ok(())
 }
 
 /// Asks any one master without reading the keys, which would put each denial into its `ACL LOG`. `None` if it cannot be asked.

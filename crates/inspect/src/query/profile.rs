@@ -3,9 +3,10 @@
 use std::cmp::Reverse;
 
 use lockgate_core::client::ClientLabel;
-use lockgate_core::domain::Db;
+use lockgate_core::domain::{Db, FastMap, FastSet, LockKey};
 use lockgate_locks::context::RequestContext;
 use lockgate_locks::events::EventStream;
+use lockgate_locks::wait_queues::WaitQueues;
 use lockgate_node::Node;
 use lockgate_node::peers::response::{FamilyProfile, Texts};
 use lockgate_node::peers::{Field, Numbers, RPC_RESPONSE_BYTES_MAX, Rows, RpcResponses, query, take_up_to_bytes};
@@ -26,17 +27,17 @@ pub struct ProfileQuery<'a> {
     pub profile: &'a Profile,
     pub node: &'a Node,
     pub stream: &'a EventStream,
+    pub wait_queues: &'a WaitQueues,
 }
 
 impl ProfileQuery<'_> {
     pub async fn run(&self, ctx: &RequestContext, args: ProfileArgs) -> CallResult {
         let request = query::Profile { db: ctx.db };
         let RpcResponses { received: responses, silent_peers: mut missing } = self.node.rpc.query_all(request).await;
-        missing.extend(self.node.membership.roster().dead_peers(self.node.clock.now()).map(|(id, _)| id.clone()));
+        missing.extend(self.node.membership.roster().departed_peers(self.node.clock.now()));
         let remote = responses.into_iter().flat_map(|(_, families)| families.0);
-        let mut families = merge_families(
-            remote.map(|family| from_response(ctx.db, family)).chain(self.profile.totals(ctx.db, self.stream)),
-        );
+        let mut families =
+            merge_families(remote.map(|family| from_response(ctx.db, family)).chain(self.local_totals(ctx.db)));
         families.sort_by_key(|FamilyTotals { counts, .. }| {
             let total = match args.order {
                 ProfileOrder::Waited => counts.waited_ms,
@@ -63,8 +64,27 @@ impl ProfileQuery<'_> {
         Ok(array(shown.into_iter().map(|family| name_missing_nodes(family, &missing))))
     }
 
+    /// A wait counts while it lasts. The stream knows it once a call of it has been answered, and until then only its queue does.
+    fn local_totals(&self, db: Db) -> Vec<FamilyTotals> {
+        let now = self.node.clock.now();
+        let mut open_waits_ms = FastMap::<LockKey, u64>::default();
+        let mut known_owners = FastMap::<LockKey, FastSet<Vec<u8>>>::default();
+        self.stream.for_each_open_wait(now, |keys, owner, waited_us| {
+            keys.iter().for_each(|key| _ = known_owners.entry(key.clone()).or_default().insert(owner.to_vec()));
+            waited_us.inspect(|us| *open_waits_ms.entry(keys[0].clone()).or_default() += us / 1000);
+        });
+        for (key, _) in self.wait_queues.queue_lengths(usize::MAX).into_iter().filter(|(key, _)| key.db == db) {
+            let is_new = |owner: &[u8]| known_owners.get(&key).is_none_or(|known| !known.contains(owner));
+            let queued_ms = self.wait_queues.read_queue(&key, |queue| {
+                queue.counted_waits(now).filter(|(owner, _)| is_new(owner)).map(|(_, ms)| ms).sum::<u64>()
+            });
+            queued_ms.filter(|ms| *ms > 0).inspect(|ms| *open_waits_ms.entry(key.clone()).or_default() += ms);
+        }
+        self.profile.totals(db, self.stream, &open_waits_ms)
+    }
+
     pub fn families_for_peer(&self, db: Db) -> Rows<FamilyProfile> {
-        let families = sort_by_cost(self.profile.totals(db, self.stream), |family| family.counts);
+        let families = sort_by_cost(self.local_totals(db), |family| family.counts);
         let size = |family: &FamilyProfile| family.to_args().iter().map(Vec::len).sum();
         Rows(take_up_to_bytes(families.into_iter().map(to_response), RPC_RESPONSE_BYTES_MAX, size).collect())
     }

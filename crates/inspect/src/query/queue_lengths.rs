@@ -24,6 +24,13 @@ pub struct QueueLengths {
 }
 
 impl QueueLengths {
+    pub fn retain(&mut self, is_kept: impl Fn(&LockKey) -> bool) {
+        self.waiters_by_key.retain(|(key, _)| is_kept(key));
+        self.standbys_by_key.retain(|key, _| is_kept(key));
+        let waiters = self.waiters_by_key.iter().fold(0, |sum: u64, (_, count)| sum.saturating_add(*count));
+        self.total_waiters = waiters.saturating_sub(self.total_standbys());
+    }
+
     pub fn total_standbys(&self) -> u64 {
         self.standbys_by_key.values().fold(0, |sum, count| sum.saturating_add(*count))
     }

@@ -21,7 +21,8 @@ use lockgate_telemetry::rate_limit::LogRateLimiter;
 use parking_lot::Mutex;
 
 use counters::ShardedCounters;
-use slow_log::{SlowLog, SlowLogKind};
+pub use slow_log::SlowLog;
+use slow_log::SlowLogKind;
 
 /// Limit on the hand-overs that are timed at once. Further hand-overs are not measured.
 const TIMED_HAND_OVERS_MAX: usize = 1024;

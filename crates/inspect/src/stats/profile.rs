@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lockgate_core::domain::{Db, LockKey, MonotonicTime};
+use lockgate_core::domain::{Db, FastMap, LockKey, MonotonicTime};
 use lockgate_locks::events::{EndedWait, Event, EventStream, FamilyTag, Overrun};
 use lockgate_node::clock::Clock;
 use lockgate_telemetry::events::LockCallOutcome;
@@ -77,8 +77,8 @@ impl Profile {
         change(self.shards[thread_shard_index()].lock().of_key(lock, &*self.detected_glob))
     }
 
-    /// They include the timeouts that `stream` holds back.
-    pub fn totals(&self, db: Db, stream: &EventStream) -> Vec<FamilyTotals> {
+    /// They include the timeouts that `stream` holds back, and the `open_waits_ms` that go on for each key.
+    pub fn totals(&self, db: Db, stream: &EventStream, open_waits_ms: &FastMap<LockKey, u64>) -> Vec<FamilyTotals> {
         let mut totals =
             Vec::from_iter(self.shards.iter().flat_map(|shard| shard.lock().totals(db, &*self.detected_glob)));
         let mut previewed = Families::default();
@@ -87,6 +87,10 @@ impl Profile {
                 record_wait(previewed.of_key(&wait.keys[0], &*self.detected_glob), wait);
             }
         });
+        for (key, ms) in open_waits_ms {
+            let counts = &mut previewed.of_key(key, &*self.detected_glob).counts;
+            counts.waited_ms = counts.waited_ms.saturating_add(*ms);
+        }
         totals.extend(previewed.totals(db, &*self.detected_glob));
         merge_families(totals)
     }

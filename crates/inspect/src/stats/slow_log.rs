@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{Db, LockKey};
 use lockgate_node::reply::{LockReply, array, bulk, integer};
 use lockgate_resp::commands::lock_args::SlowLogArgs;
 use parking_lot::Mutex;
@@ -21,14 +21,15 @@ pub enum SlowLogKind {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct SlowLogEntry {
+pub struct SlowLogEntry {
     /// Increases with every entry on this node.
     id: u64,
     /// The end of the wait or hold, as Unix time in ms.
     ended_at_ms: u64,
     kind: SlowLogKind,
     duration_ms: u64,
-    key: Vec<u8>,
+    pub db: Db,
+    pub key: Vec<u8>,
     owner: Vec<u8>,
 }
 
@@ -55,8 +56,15 @@ impl SlowLog {
         }
         let truncate = |bytes: &[u8]| bytes[..bytes.len().min(SLOW_LOG_NAME_BYTES_MAX)].to_vec();
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let entry =
-            SlowLogEntry { id, ended_at_ms, kind, duration_ms: ms, key: truncate(&key.name), owner: truncate(owner) };
+        let entry = SlowLogEntry {
+            id,
+            ended_at_ms,
+            kind,
+            duration_ms: ms,
+            db: key.db,
+            key: truncate(&key.name),
+            owner: truncate(owner),
+        };
         let mut entries = longest.entries.lock();
         let position = entries.partition_point(|known| known.duration_ms >= ms);
         entries.insert(position, entry);
@@ -67,29 +75,28 @@ impl SlowLog {
     }
 
     /// The entries of both kinds, longest first.
-    fn entries(&self) -> Vec<SlowLogEntry> {
+    pub fn entries(&self) -> Vec<SlowLogEntry> {
         let mut entries: Vec<_> =
             self.longest_by_kind.iter().flat_map(|longest| longest.entries.lock().clone()).collect();
         entries.sort_by_key(|entry| (std::cmp::Reverse(entry.duration_ms), entry.id));
         entries
     }
 
-    pub fn run_command(&self, args: SlowLogArgs) -> LockReply {
+    /// Runs the command as if the log had only `entries`.
+    pub fn run_on_entries(&self, entries: Vec<SlowLogEntry>, args: SlowLogArgs) -> LockReply {
         match args {
-            SlowLogArgs::Len => {
-                integer(self.longest_by_kind.iter().map(|longest| longest.entries.lock().len() as u64).sum())
-            }
+            SlowLogArgs::Len => integer(entries.len() as u64),
             SlowLogArgs::Reset => {
                 for longest in &self.longest_by_kind {
-                    let mut entries = longest.entries.lock();
-                    entries.clear();
+                    let mut kept = longest.entries.lock();
+                    kept.retain(|entry| entries.iter().all(|removed| removed.id != entry.id));
                     longest.threshold_ms.store(0, Ordering::Relaxed);
                 }
                 LockReply::ok()
             }
             SlowLogArgs::Get(max) => {
                 let max = max.map_or(usize::MAX, |max| usize::try_from(max).unwrap_or(usize::MAX));
-                array(self.entries().into_iter().take(max).map(|entry| {
+                array(entries.into_iter().take(max).map(|entry| {
                     LockReply::Map(vec![
                         ("id", integer(entry.id)),
                         ("when", integer(entry.ended_at_ms)),
@@ -119,15 +126,15 @@ mod tests {
         log.record(SlowLogKind::Hold, 0, &key, b"bob", 7);
         let entries = log.entries();
         assert_eq!(
-            (log.run_command(SlowLogArgs::Len), entries.len()),
+            (log.run_on_entries(log.entries(), SlowLogArgs::Len), entries.len()),
             (integer(SLOW_LOG_ENTRIES_MAX as u64 + 1), SLOW_LOG_ENTRIES_MAX + 1)
         );
         assert_eq!((entries[0].duration_ms, entries[1].duration_ms), (500, 200));
         assert_eq!(entries[SLOW_LOG_ENTRIES_MAX - 1].duration_ms, 200 - SLOW_LOG_ENTRIES_MAX as u64 + 2);
         assert_eq!(entries[SLOW_LOG_ENTRIES_MAX].kind, SlowLogKind::Hold, "holds have their own list");
-        log.run_command(SlowLogArgs::Reset);
-        assert_eq!(log.run_command(SlowLogArgs::Len), integer(0));
+        log.run_on_entries(log.entries(), SlowLogArgs::Reset);
+        assert_eq!(log.run_on_entries(log.entries(), SlowLogArgs::Len), integer(0));
         log.record(SlowLogKind::Wait, 1, &key, b"ann", 7);
-        assert_eq!(log.run_command(SlowLogArgs::Len), integer(1));
+        assert_eq!(log.run_on_entries(log.entries(), SlowLogArgs::Len), integer(1));
     }
 }

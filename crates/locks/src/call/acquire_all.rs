@@ -33,7 +33,7 @@ use super::running::RunningCall;
 use super::waiter::{WaitContext, lease_ms_or_zero, wait_in_queue};
 use crate::confirmation::{UNCONFIRMED_RETRY_INTERVAL_MS, WrittenLease};
 use crate::context::RequestContext;
-use crate::events::{GrantKind, TrackedCall};
+use crate::events::{CallTracker, GrantKind, TrackedCall};
 use crate::freeze::ensure_not_frozen_since;
 use crate::holds::LeaseOutcome;
 use crate::logic::queue::{AcquireResult, Event};
@@ -90,7 +90,9 @@ pub async fn acquire_all(
         },
     );
     let reply = match acquirer.admission.reserve_lock_quota(ctx, keys).await {
-        Ok(_limit_guard) => AcquireAllCall::new(acquirer, ctx, requester, keys, &args, lease_ms).run(arrived_at).await,
+        Ok(_limit_guard) => {
+            AcquireAllCall::new(acquirer, ctx, requester, keys, &args, lease_ms).run(arrived_at, &tracker).await
+        }
         Err(error) => Err(error),
     };
     tracker.finish(&reply, clock.now());
@@ -141,7 +143,7 @@ impl<'a> AcquireAllCall<'a> {
         AcquireAllCall { ctx, requester, attempts, original_key_indexes, id, may_hold_locks: false }
     }
 
-    async fn run(mut self, arrived_at: MonotonicTime) -> CallResult {
+    async fn run(mut self, arrived_at: MonotonicTime, tracker: &CallTracker<'_>) -> CallResult {
         let attempts = self.attempts.clone();
         let Node { clock, settings, tasks, .. } = &*attempts.acquirer.node;
         let wait_ms = settings.cap_wait_ms(attempts.args.wait_ms);
@@ -149,6 +151,7 @@ impl<'a> AcquireAllCall<'a> {
         let mut provisional: Option<ProvisionalHold> = None;
         let mut failures = 0;
         let mut pauses = 0;
+        let mut longest_wait = None;
         let running = RunningCall::default();
         loop {
             let tried_at = clock.to_instant(clock.now());
@@ -175,12 +178,8 @@ impl<'a> AcquireAllCall<'a> {
                     self.prepare_next_attempt();
                     failures = 0;
                     let key = &attempts.keys[key_index];
-                    if let Some(provisional) = &provisional
-                        && is_provisional
-                        && provisional.key < *key
-                        && clock.now() < provisional.acquired_at.plus_ms(LOCK_CONFLICT_TIMEOUT_MS)
-                        && deadline.is_some_and(|deadline| clock.now() < deadline)
-                    {
+                    tracker.set_blocking_key(self.original_key_indexes[key_index]);
+                    if is_provisional && provisional.as_ref().is_some_and(|own| own.wins(key, clock.now(), deadline)) {
                         pauses += 1;
                         clock.sleep_ms((1 << pauses.min(8)).min(MAX_CONFLICT_BACKOFF_MS), None).await;
                         continue;
@@ -195,7 +194,11 @@ impl<'a> AcquireAllCall<'a> {
                         return ensure_not_frozen_since(&attempts.acquirer.node.store, key, &level, tried_at)
                             .map(|()| LockReply::Nil);
                     }
-                    provisional = match self.acquire_provisional(key, left_ms).await {
+                    let queued_at = clock.now();
+                    let acquired = self.acquire_provisional(key, left_ms).await;
+                    longest_wait = longest_wait.max(Some((clock.now().micros_since(queued_at), key_index)));
+                    longest_wait.inspect(|(_, index)| tracker.set_blocking_key(self.original_key_indexes[*index]));
+                    provisional = match acquired {
                         Ok(acquired) => acquired,
                         Err(reply) => return reply,
                     };
@@ -379,6 +382,15 @@ struct ProvisionalHold {
     value: Arc<[u8]>,
     acquired_at: MonotonicTime,
     skip_undo_on_drop: bool,
+}
+
+impl ProvisionalHold {
+    /// Whether to keep this hold while another call has `key` provisionally. The lower key wins, for a short time.
+    fn wins(&self, key: &LockKey, now: MonotonicTime, deadline: Option<MonotonicTime>) -> bool {
+        self.key < *key
+            && now < self.acquired_at.plus_ms(LOCK_CONFLICT_TIMEOUT_MS)
+            && deadline.is_some_and(|deadline| now < deadline)
+    }
 }
 
 impl Drop for ProvisionalHold {

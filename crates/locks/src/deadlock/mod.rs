@@ -11,7 +11,7 @@ pub use search::DeadlockSearch;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use lockgate_core::domain::{CallId, FastSet, LockKey, MonotonicTime, OwnerId, PriorityLevel};
+use lockgate_core::domain::{CallId, Db, FastSet, LockKey, MonotonicTime, OwnerId, PriorityLevel};
 use lockgate_core::locks::ValueSpec;
 use lockgate_core::locks::rank::WaiterRank;
 use lockgate_core::locks::victim::VictimPolicy;
@@ -242,8 +242,9 @@ impl DeadlockDetector {
         self.wait_queues.read_queue(&hold.key, |queue| queue.is_undoing_grant_where(predicate)).unwrap_or(false)
     }
 
-    pub fn local_graph_edges(&self) -> Vec<GraphEdge> {
-        let waits: Vec<WaitReport> = self.graph.lock().all_waits().take(REPORTED_WAITS_MAX).collect();
+    pub fn local_graph_edges(&self, db: Option<Db>) -> Vec<GraphEdge> {
+        let is_in_db = |report: &WaitReport| db.is_none_or(|db| report.wait.key.db == db);
+        let waits: Vec<WaitReport> = self.graph.lock().all_waits().filter(is_in_db).take(REPORTED_WAITS_MAX).collect();
         let now = self.clock.now();
         let edges = waits.into_iter().filter_map(|WaitReport { wait, holder }| {
             let waited_ms = self.priority_and_wait_ms(&wait, now)?.1;

@@ -99,6 +99,11 @@ pub enum Event<'a> {
         key_hash: u64,
         hold: HoldId,
     },
+    /// A peer has said that it has ended a hold which this node has granted.
+    HoldEndedByPeer {
+        key_hash: u64,
+        hold: HoldId,
+    },
     /// A hold has ended that no node has counted, because no command through a node has ended it.
     HoldEndedUnreleased {
         family: FamilyTag,
@@ -114,8 +119,9 @@ pub enum Event<'a> {
 }
 
 /// A lock call, as events describe it.
+#[derive(Clone)]
 pub struct TrackedCall<'a> {
-    /// A call for several keys is counted under its first key.
+    /// A call for several keys is counted under the first. At its end, that is the key which has held it up.
     pub keys: &'a [LockKey],
     pub owner: &'a [u8],
     /// The owner is the value of a `SET NX`, or a script's token.

@@ -96,6 +96,12 @@ impl EventStream {
         self.waits.apply_report(report, &*self.listener);
     }
 
+    /// Passes on the keys and the owner of each wait that has had an answered call and goes on, and its length in µs unless
+    /// [`Self::preview`] has that.
+    pub fn for_each_open_wait(&self, now: MonotonicTime, visit: impl FnMut(&[LockKey], &[u8], Option<u64>)) {
+        self.waits.for_each_open(now, visit);
+    }
+
     /// Passes on the events of `key`, or of all keys, that are held back until a client has either tried again or fallen silent. A report
     /// that includes them shows a timeout at once, and no longer if its client goes on. A counter that must not decrease cannot do that.
     pub fn preview(&self, key: Option<&LockKey>, visit: impl FnMut(&Event<'_>, MonotonicTime)) {

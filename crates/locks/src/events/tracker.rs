@@ -1,5 +1,7 @@
 //! Follows one lock call from its arrival to its outcome, and emits both. The hold that it may begin is reported by the owner of holds.
 
+use std::cell::Cell;
+
 use lockgate_core::domain::MonotonicTime;
 use lockgate_node::clock::Clock;
 use lockgate_node::error::{ErrorKind, LockError};
@@ -14,6 +16,8 @@ pub struct CallTracker<'a> {
     events: &'a EventStream,
     clock: &'a Clock,
     call: TrackedCall<'a>,
+    /// The index of the key that has held the call up.
+    blocking_key: Cell<usize>,
     has_ended: bool,
 }
 
@@ -27,7 +31,7 @@ impl EventStream {
     /// Goes on tracking a call whose tracker was [suspended](CallTracker::suspend).
     #[inline(always)]
     pub fn resume_tracking<'a>(&'a self, clock: &'a Clock, call: TrackedCall<'a>) -> CallTracker<'a> {
-        CallTracker { events: self, clock, call, has_ended: false }
+        CallTracker { events: self, clock, call, blocking_key: Cell::new(0), has_ended: false }
     }
 }
 
@@ -35,6 +39,26 @@ impl CallTracker<'_> {
     /// Leaves the outcome to a later tracker from [`EventStream::resume_tracking`].
     pub fn suspend(mut self) {
         self.has_ended = true;
+    }
+
+    /// Charges the wait of a call for several keys to the one at `index`.
+    pub fn set_blocking_key(&self, index: usize) {
+        self.blocking_key.set(index);
+    }
+
+    #[inline]
+    fn end(&self, outcome: LockCallOutcome, is_answered: bool, now: MonotonicTime) {
+        if self.blocking_key.get() == 0 {
+            return self.events.end_call(&self.call, outcome, is_answered, now);
+        }
+        self.end_under_blocking_key(outcome, is_answered, now);
+    }
+
+    #[cold]
+    fn end_under_blocking_key(&self, outcome: LockCallOutcome, is_answered: bool, now: MonotonicTime) {
+        let mut keys = self.call.keys.to_vec();
+        keys[..=self.blocking_key.get()].rotate_right(1);
+        self.events.end_call(&TrackedCall { keys: &keys, ..self.call.clone() }, outcome, is_answered, now);
     }
 
     /// Reports the reply to a `LOCK.*` call.
@@ -64,14 +88,14 @@ impl CallTracker<'_> {
             Err(_) => LockCallOutcome::Failed,
         };
         self.has_ended = true;
-        self.events.end_call(&self.call, outcome, true, now);
+        self.end(outcome, true, now);
     }
 }
 
 impl Drop for CallTracker<'_> {
     fn drop(&mut self) {
         if !self.has_ended {
-            self.events.end_call(&self.call, LockCallOutcome::Cancelled, false, self.clock.now());
+            self.end(LockCallOutcome::Cancelled, false, self.clock.now());
         }
     }
 }

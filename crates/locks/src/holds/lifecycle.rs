@@ -212,7 +212,14 @@ impl Holds {
 
     pub fn on_peer_notices(&self, notices: &[HoldNotice]) {
         let now = self.clock.now();
-        notices.iter().for_each(|notice| self.table.apply_foreign(&notice.key, &to_change(notice, now)));
+        for notice in notices {
+            let change = to_change(notice, now);
+            if let (Some(hold), ForeignEffect::Ended { .. }) =
+                (self.table.apply_foreign(&notice.key, &change), change.effect)
+            {
+                self.stream.emit(Event::HoldEndedByPeer { key_hash: notice.key.cached_hash(), hold }, change.at);
+            }
+        }
     }
 
     /// Emits the ends of the holds that no node has ended.
@@ -269,8 +276,13 @@ impl Holds {
                 None
             }
             EndCause::DeletedUnknown | EndCause::Expired => None,
-            // These three only bring the tables up to date.
-            EndCause::DeletedThroughPeer => return self.forget(key, owner, hold),
+            EndCause::DeletedThroughPeer => {
+                hold.inspect(|&hold| {
+                    self.stream.emit(Event::HoldEndedByPeer { key_hash: key.cached_hash(), hold }, at)
+                });
+                return self.forget(key, owner, hold);
+            }
+            // These two only bring the tables up to date.
             EndCause::TokenGone => {
                 self.end_unconfirmed(key, ended, at);
                 return;

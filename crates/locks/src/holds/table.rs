@@ -253,7 +253,8 @@ impl HoldTable {
     }
 
     /// Changes only how the hold is counted. Its recorded lease stays, because a notice is too late to say how much of that is left.
-    pub(super) fn apply_foreign(&self, key: &LockKey, change: &ForeignChange) {
+    /// Returns the hold, if it has not been counted yet.
+    pub(super) fn apply_foreign(&self, key: &LockKey, change: &ForeignChange) -> Option<HoldId> {
         let (hash, mut shard) = self.shard(key);
         let HoldShard { records, unreleased, .. } = &mut *shard;
         if let Some(hold) = records.get_mut(hash).filter(|hold| change.is_about(hold.id, hold.granted_at(), change.at))
@@ -263,7 +264,7 @@ impl HoldTable {
                 hold.mark_foreign();
             }
         }
-        unreleased.apply(hash, change);
+        unreleased.apply(hash, change)
     }
 
     /// The holds that ended some time ago, and that no node has claimed to have ended.

@@ -92,16 +92,18 @@ impl UnreleasedHolds {
         Some(taken)
     }
 
-    pub fn apply(&mut self, key_hash: u64, change: &ForeignChange) {
+    /// Returns the hold that `change` is about, if it is here.
+    pub fn apply(&mut self, key_hash: u64, change: &ForeignChange) -> Option<HoldId> {
         let is_match = |hold: &UnreleasedHold| change.is_about(hold.id, hold.granted_at, hold.ended_at);
-        let Some(hold) = self.take_if(key_hash, is_match) else { return };
+        let hold = self.take_if(key_hash, is_match)?;
         let (ended_at, is_expired) = match change.effect {
             ForeignEffect::Extended { lease_ms } => (change.at.plus_ms(lease_ms), true),
             ForeignEffect::Ended { is_counted: false } => (change.at, false),
-            ForeignEffect::Ended { is_counted: true } => return,
+            ForeignEffect::Ended { is_counted: true } => return Some(hold.id),
         };
         self.by_key.entry(key_hash).or_default().push(UnreleasedHold { ended_at, is_expired, ..hold });
         self.count += 1;
+        Some(hold.id)
     }
 
     pub fn take_due(&mut self, now: MonotonicTime) -> Vec<UnreleasedHold> {

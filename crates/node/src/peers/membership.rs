@@ -49,10 +49,11 @@ pub struct Membership {
 }
 
 impl Membership {
-    pub(crate) fn new(local_node: LocalNode, signing_key: SigningKey) -> Self {
+    pub(crate) fn new(local_node: LocalNode, signing_key: SigningKey, other_accepted_keys: &[SigningKey]) -> Self {
         let wake_housekeeping = Arc::<Notify>::default();
         let roster = Mutex::new(PeerRoster::new(local_node.clone(), wake_housekeeping.clone()));
-        let signing_keys = Mutex::new(SigningKeys { current: signing_key, previous: None });
+        let signing_keys =
+            Mutex::new(SigningKeys { current: signing_key, previous: None, others: other_accepted_keys.into() });
         Membership { local_node, roster, signing_keys, wake_housekeeping, ..Membership::default() }
     }
 

@@ -27,7 +27,7 @@ pub use request::{
     HistorySearch, HoldNotice, ListVersion, LockReading, Poller, PollerReport, Query, ReleaseNotice, RpcRequest,
     StoredLists, TokenUse, WaitNotice, WaiterPosition, WantsResponse, query,
 };
-pub use roster::{NodeMessageAction, run_name};
+pub use roster::{EndedRun, NodeMessageAction, run_name};
 pub use rpc::{PeerRpc, PeerRpcHandler, RPC_TIMEOUT, RpcOrigin, RpcResponses};
 pub use short_message::ShortMessage;
 pub use signing::SigningKey;

@@ -170,6 +170,10 @@ requests! {
     "waits" => WaitEdges -> Rows<response::GraphEdge>,
     /// Asks for the peer's `max` most recent deadlocks.
     "deadlocks" => DeadlockHistory { max: usize } -> Rows<response::PastDeadlock>,
+    /// Like [`RpcRequest::WaitEdges`], for a user who may not read all keys.
+    "waitsin" => WaitEdgesInDb { db: Db } -> Rows<response::GraphEdge>,
+    /// For such a user, asks for the recent deadlocks whose keys are all in `db`, each with the names of those keys.
+    "deadlocksin" => DeadlocksInDb { db: Db } -> Rows<(response::PastDeadlock, response::Texts)>,
 
     // Libraries' locks
 
@@ -328,6 +332,8 @@ records! {
         until_ms: u64,
         count: u64,
         owner: Option<Vec<u8>>,
+        /// `owner` is the pattern of `WHO`.
+        is_owner_pattern: Option<bool>,
     }
 }
 

@@ -6,7 +6,7 @@
 //! A peer counts as alive only after it has addressed this node's current subscription, and its sequence numbers must increase. So a
 //! replayed message cannot revive a dead node, remove a live one or repeat a request.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::BitOr;
 use std::sync::Arc;
 
@@ -43,6 +43,8 @@ pub struct PeerRoster {
     departed_peer_sequences: FastMap<(Arc<str>, u64), u64>,
     /// The peers that were declared dead, and when. Oldest first, and at most `PEERS_MAX`.
     dead_peers: VecDeque<(Arc<str>, MonotonicTime)>,
+    /// The runs of peers that have ended in any way. Oldest first, and at most `PEERS_MAX`.
+    ended_runs: VecDeque<EndedRun>,
     /// By their [`run_name`]s. The next recovery counts them as missed.
     crashed_nodes: CrashedNodes,
     /// The nodes that have said goodbye, as [`run_name`]s, each with the number of its leases that no peer has accepted. Older data can
@@ -79,6 +81,17 @@ pub struct PeerRoster {
     announced_fences: (u64, u64),
     /// The run ID of the last node that was logged for using this node's ID, so that each duplicate is logged once.
     reported_duplicate_run_id: u64,
+}
+
+/// A peer that has stopped, died or been replaced, and whose history, profile and deadlocks are gone with it.
+#[derive(Debug, Clone)]
+pub struct EndedRun {
+    pub id: Arc<str>,
+    run_id: u64,
+    pub last_seen: MonotonicTime,
+    /// When this node learnt of it.
+    pub ended_at: MonotonicTime,
+    pub has_said_goodbye: bool,
 }
 
 /// What the caller must do after a node message.
@@ -180,7 +193,7 @@ impl PeerRoster {
             }
             (None, b"alive") => self.on_heartbeat(message, now),
             (None, b"bye") => {
-                self.on_goodbye(envelope, message.number_field("remaining"));
+                self.on_goodbye(envelope, message.number_field("remaining"), now);
                 None
             }
             (Some(_), b"meet") => None,
@@ -262,7 +275,7 @@ impl PeerRoster {
             .then(|| introduction_for_sender(message, false))
     }
 
-    fn on_goodbye(&mut self, envelope: &MessageEnvelope<'_>, remaining_leases: u64) {
+    fn on_goodbye(&mut self, envelope: &MessageEnvelope<'_>, remaining_leases: u64, now: MonotonicTime) {
         if let Some(peer) = self.peers.get(envelope.from).filter(|peer| peer.is_fresh_message(envelope)) {
             tracing::info!(node = %envelope.from, "a node has left");
             let name = run_name(envelope.from, envelope.run_id);
@@ -276,6 +289,7 @@ impl PeerRoster {
             }
             // The peer answered its waiters at shutdown, but may have failed to remove their registrations.
             self.needs_queue_cleanup |= peer.status.waiters > 0;
+            self.record_ended_run(envelope.from, true, now);
             self.remove_peer(envelope.from);
         }
     }
@@ -287,6 +301,7 @@ impl PeerRoster {
         let sender_knows_this_node = self.introduction_in(message)?;
         if self.peers.get(envelope.from).is_some_and(|known| known.run_id < envelope.run_id) {
             self.record_departure(envelope.from);
+            self.record_ended_run(envelope.from, false, now);
             self.remember_lease_keeper(envelope.from, now);
             self.needs_queue_cleanup = true;
         }
@@ -304,6 +319,7 @@ impl PeerRoster {
                 }
                 self.peers.insert(envelope.from.into(), peer);
                 self.dead_peers.retain(|(id, _)| **id != *envelope.from);
+                self.ended_runs.retain(|run| (&*run.id, run.run_id) != (envelope.from, envelope.run_id));
                 self.peers_changed.notify_one();
             }
         }
@@ -364,6 +380,7 @@ impl PeerRoster {
             let timeout_ms = self.local_node.peer_timeout_ms;
             tracing::warn!(node = %id, timeout_ms, "a node missed its heartbeats and is considered dead");
             self.remember_lease_keeper(id, sent_at);
+            self.record_ended_run(id, false, sent_at);
             self.remove_peer(id);
             if self.dead_peers.len() == PEERS_MAX {
                 self.dead_peers.pop_front();
@@ -462,6 +479,26 @@ impl PeerRoster {
     /// Those nodes, each with the time at which it was declared dead.
     pub fn dead_peers(&self, now: MonotonicTime) -> impl Iterator<Item = &(Arc<str>, MonotonicTime)> {
         self.dead_peers.iter().filter(move |(_, since)| now < since.plus_ms(DEAD_PEER_RETENTION_MS))
+    }
+
+    /// The runs that have ended recently, also if their node has started again.
+    pub fn ended_runs(&self, now: MonotonicTime) -> impl Iterator<Item = &EndedRun> {
+        self.ended_runs.iter().filter(move |run| now < run.ended_at.plus_ms(DEAD_PEER_RETENTION_MS))
+    }
+
+    /// The nodes that have recently stopped or died, and have not returned.
+    pub fn departed_peers(&self, now: MonotonicTime) -> Vec<Arc<str>> {
+        let departed = self.ended_runs(now).map(|run| &run.id).filter(|id| !self.peers.contains_key(*id));
+        departed.cloned().collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    fn record_ended_run(&mut self, id: &str, has_said_goodbye: bool, ended_at: MonotonicTime) {
+        let Some((id, peer)) = self.peers.get_key_value(id) else { return };
+        if self.ended_runs.len() == PEERS_MAX {
+            self.ended_runs.pop_front();
+        }
+        let Peer { run_id, last_seen, .. } = *peer;
+        self.ended_runs.push_back(EndedRun { id: id.clone(), run_id, last_seen, ended_at, has_said_goodbye });
     }
 
     pub fn started_after_this_node(&self, id: &str) -> bool {

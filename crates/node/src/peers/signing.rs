@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 
 use lockgate_resp::protocol::args::args;
 use ring::{hmac, pbkdf2};
@@ -133,11 +134,17 @@ impl SigningKey {
 pub(super) struct SigningKeys {
     pub current: SigningKey,
     pub previous: Option<SigningKey>,
+    /// The further entries of `nodes.secret`, which only verify.
+    pub others: Arc<[SigningKey]>,
 }
 
 impl SigningKeys {
+    fn accepted(&self) -> impl Iterator<Item = &SigningKey> {
+        std::iter::once(&self.current).chain(&self.previous).chain(&*self.others)
+    }
+
     pub fn verify_short<'a>(&self, signed: &'a [u8]) -> Option<&'a [u8]> {
-        self.current.verify_short(signed).or_else(|| self.previous.as_ref()?.verify_short(signed))
+        self.accepted().find_map(|key| key.verify_short(signed))
     }
 
     pub fn sign(&self, envelope: &MessageEnvelope<'_>) -> Vec<u8> {
@@ -148,10 +155,10 @@ impl SigningKeys {
     }
 
     pub fn verify<'a>(&self, message: &'a [u8]) -> Result<MessageEnvelope<'a>, SignatureError> {
-        match (self.current.verify(message), &self.previous) {
-            (Err(SignatureError::InvalidMac), Some(previous)) => previous.verify(message),
-            (verified, _) => verified,
-        }
+        let mut results = self.accepted().map(|key| key.verify(message));
+        results
+            .find(|result| !matches!(result, Err(SignatureError::InvalidMac)))
+            .unwrap_or(Err(SignatureError::InvalidMac))
     }
 }
 
@@ -178,7 +185,7 @@ mod tests {
     #[test]
     fn nodes_understand_each_other_while_their_key_rotates() {
         let [old, new, other] = [1, 2, 3].map(|byte| SigningKey([byte; 64]));
-        let rotating = SigningKeys { current: new.clone(), previous: Some(old.clone()) };
+        let rotating = SigningKeys { current: new.clone(), previous: Some(old.clone()), ..SigningKeys::default() };
         let message = rotating.sign(&envelope());
         for key in [old, new] {
             assert_eq!(

@@ -105,6 +105,8 @@ pub struct LockSettings {
     pub may_mirror_users: bool,
     /// Authenticates messages between nodes.
     pub signing_key: SigningKey,
+    /// Peers may also sign with these.
+    pub other_accepted_keys: Vec<SigningKey>,
     /// Limit on unsent events. Beyond it, the oldest are dropped.
     pub event_buffer_size: usize,
     /// How many replicas must have a grant before it is reported.
@@ -146,6 +148,7 @@ impl Default for LockSettings {
             host_name: String::new(),
             may_mirror_users: false,
             signing_key: SigningKey::default(),
+            other_accepted_keys: Vec::new(),
             event_buffer_size: 1000,
             health_limits: health::HealthThresholds::default(),
             health_webhook: None,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use crate::clients::AdminClientRegistration;
 use crate::shared::SharedState;
 use crate::wire::encoded;
+use crate::worker::Worker;
 use lockgate_core::domain::{Db, Resp};
 use lockgate_engine::LockService;
 use lockgate_resp::protocol::frame::decode;
@@ -117,6 +118,11 @@ impl ProxyHandle {
             }
         });
         ready.map_err(|error| error.to_string())?
+    }
+
+    /// Creates a worker without clients for the calling thread. Must be called inside a `LocalSet`.
+    pub fn new_worker(&self) -> Rc<Worker> {
+        Worker::with_router(self.0.clone(), self.new_upstream_router())
     }
 
     /// Creates a router for the calling thread. Must be called inside a `LocalSet`.

@@ -33,6 +33,17 @@ impl SerialError {
         SerialError::Reply(error_reply(text.to_string()))
     }
 
+    /// What the client is told, without the `-`.
+    pub fn into_text(self) -> String {
+        match self {
+            SerialError::Unavailable(line) => line,
+            SerialError::Reply(reply) | SerialError::Close(reply) if !reply.is_empty() => {
+                String::from_utf8_lossy(reply[1..].trim_ascii_end()).into_owned()
+            }
+            _ => unavailable::unavailable_message("the upstream has closed the connection"),
+        }
+    }
+
     pub fn link_lost(error: io::Error) -> SerialError {
         SerialError::Unavailable(unavailable::unavailable_message(format_args!(
             "lost the connection to the upstream: {error}"

@@ -7,6 +7,7 @@
 //!
 //! A *local* command or reply is one that Lockgate executes or generates itself.
 
+mod admin;
 mod auth;
 mod backend;
 mod client;
@@ -40,6 +41,8 @@ use lockgate_core::domain::Resp;
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_upstream::transport::socket::Socket;
 
+pub use self::admin::{AdminClient, AdminSession, AdminUser};
+pub use self::auth::SignInError;
 pub use self::locks::run_as_service;
 #[cfg(feature = "testing")]
 pub use self::serial::PANIC_TEST_COMMAND;

@@ -1,7 +1,8 @@
 //! Whether the upstream is on this machine. Such a server takes all clients of Lockgate for local ones.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::io::ErrorKind;
+use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -35,11 +36,32 @@ impl LocalUpstream {
 }
 
 fn is_own_address(ip: IpAddr) -> bool {
-    let mut own = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| {
-        let address = interface.address?;
-        let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
-    });
     // A connection to 0.0.0.0 goes to the loopback.
-    ip.is_loopback() || ip.is_unspecified() || own.any(|own| own == ip)
+    if ip.is_loopback() || ip.is_unspecified() {
+        return true;
+    }
+    // The list needs a netlink socket, which a sandbox may forbid.
+    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return may_be_own_address(ip) };
+    interfaces.filter_map(|interface| interface.address).any(|address| {
+        let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
+        v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip()))) == Some(ip)
+    })
+}
+
+/// Only the kernel's refusal to bind an address shows that it is another machine's. With `ip_nonlocal_bind`, it refuses none.
+fn may_be_own_address(ip: IpAddr) -> bool {
+    !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_the_list_of_interfaces_each_of_their_addresses_is_still_recognized() {
+        let addresses =
+            nix::ifaddrs::getifaddrs().unwrap().filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
+        let own: Vec<IpAddr> = addresses.map(IpAddr::V4).collect();
+        assert!(!own.is_empty() && own.into_iter().all(may_be_own_address));
+    }
 }

@@ -1,5 +1,7 @@
 //! Redis glob patterns: `*`, `?`, `[a-z]`, `[^…]`, and `\` to escape a character.
 
+use super::lock_permissions::ANY_KEY;
+
 /// Whether `pattern` matches all of `text`. Runs in O(pattern length × text length).
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     matches_with_case_fold(pattern, text, |byte| byte)
@@ -59,14 +61,40 @@ impl CompiledGlob {
         self.elements.len() / 2 <= text.len()
             && match_elements(self.elements.len(), |p| self.elements[p].is_none(), match_element, text)
     }
+
+    /// Whether this pattern matches every text that `other` does. It may say `false` for equal sets that are spelled differently, such
+    /// as `?*` and `*?`.
+    pub fn covers(&self, other: &CompiledGlob) -> bool {
+        let cover_element = |p: usize, element: Option<[u64; 4]>| {
+            self.elements[p]?.iter().zip(element?).all(|(own, bits)| bits & !own == 0).then_some(p + 1)
+        };
+        match_elements(self.elements.len(), |p| self.elements[p].is_none(), cover_element, &other.elements)
+    }
+
+    /// Texts that stand for all matches, for a party that can only be asked about single names. Each wildcard is replaced by what no
+    /// other pattern spells out, and each `*` also by nothing. A class is replaced by its lowest byte, and also by its highest.
+    pub fn examples(&self) -> Vec<Vec<u8>> {
+        let spell = |star: &[u8], is_lowest: bool| {
+            let spell_element = |element: &Option<[u64; 4]>| {
+                let Some(bits) = element else { return star.to_vec() };
+                let mut bytes = (1..=u8::MAX).filter(|byte| bits[usize::from(byte / 64)] >> (byte % 64) & 1 == 1);
+                vec![if is_lowest { bytes.next() } else { bytes.next_back() }.unwrap_or(0)]
+            };
+            self.elements.iter().flat_map(spell_element).collect::<Vec<u8>>()
+        };
+        let mut examples = vec![spell(ANY_KEY.as_bytes(), true), spell(b"", false)];
+        examples.retain(|example| !example.is_empty());
+        examples.dedup();
+        examples
+    }
 }
 
-/// `match_element` matches the element at an index below `len` against a byte, and returns the index of the next element.
-fn match_elements(
+/// `match_element` matches the element at an index below `len` against an item of `text`, and returns the index of the next element.
+fn match_elements<T: Copy>(
     len: usize,
     is_star: impl Fn(usize) -> bool,
-    match_element: impl Fn(usize, u8) -> Option<usize>,
-    text: &[u8],
+    match_element: impl Fn(usize, T) -> Option<usize>,
+    text: &[T],
 ) -> bool {
     let mut p = 0;
     let mut t = 0;
@@ -145,6 +173,30 @@ mod tests {
         for pattern in words(b"a*?[]^-\\", 5) {
             let compiled = CompiledGlob::new(&pattern);
             assert!(texts.iter().all(|text| compiled.matches(text) == matches(&pattern, text)), "{pattern:?}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_covers_only_those_that_match_no_more() {
+        for (outer, inner, is_covered) in [
+            ("orders:*", "orders:*", true),
+            ("orders:*", "orders:eu:*:[0-9]?", true),
+            ("orders:*", "order[s]\\:1", true),
+            ("*:orders:*", "eu*:orders:7", true),
+            ("t[12]:*", "t[12]:*", true),
+            ("orders:*", "*", false),
+            ("orders:*", "orders*", false),
+            ("orders:*", "order?:*", false),
+            ("orders:*", "[ob]rders:*", false),
+            ("orders:?", "orders:*", false),
+            ("orders:??*", "orders:?*", false),
+            ("?", "*", false),
+        ] {
+            let [outer_glob, inner_glob] = [outer, inner].map(|pattern| CompiledGlob::new(pattern.as_bytes()));
+            assert_eq!(outer_glob.covers(&inner_glob), is_covered, "{outer} and {inner}");
+            let examples = inner_glob.examples();
+            assert!(examples.iter().all(|example| inner_glob.matches(example)), "{inner}");
+            assert_eq!(examples.iter().all(|example| outer_glob.matches(example)), is_covered, "{outer} and {inner}");
         }
     }
 

@@ -40,6 +40,11 @@ const UNREADY_ERRORS: &[&str] = &["CLUSTERDOWN", "LOADING", "MASTERDOWN"];
 
 pub const READ_ANY_KEY: Probe = Probe { own_errors: UNREADY_ERRORS, ..probe("get", &["GET", ANY_KEY]) };
 pub const WRITE_ANY_KEY: Probe = probe("del", &["DEL", ANY_KEY]);
+/// It is sent with another key in place of [`ANY_KEY`]. That may exist, so the command has an expiry that every server refuses.
+pub const WRITE_KEY: Probe = Probe {
+    own_errors: &["ERR invalid expire time", "CLUSTERDOWN", "LOADING", "MASTERDOWN"],
+    ..probe("set", &["SET", ANY_KEY, "", "EX", "0"])
+};
 
 /// Where a server lacks the comparable command, the first of these that it has shows an administrator. All but the last are in `@admin`,
 /// and those that are also granted to monitoring tools come late.

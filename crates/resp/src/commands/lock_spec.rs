@@ -323,7 +323,13 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
         arguments: &[
             KEY_ARG,
             COUNT_ARG,
-            keyword_option("OWNER", "owner", ArgumentKind::String),
+            optional_arg(
+                "party",
+                ArgumentKind::OneOf(&[
+                    ArgumentDoc { keyword: Some("OWNER"), ..OWNER_ARG },
+                    ArgumentDoc { keyword: Some("WHO"), ..PATTERN_ARG },
+                ]),
+            ),
             keyword_option("SINCE", "since-unix-ms", ArgumentKind::Integer),
             keyword_option("UNTIL", "until-unix-ms", ArgumentKind::Integer),
             ArgumentDoc { is_optional: true, ..keyword_arg("glob", "GLOB") },

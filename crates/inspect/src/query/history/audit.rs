@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::{Db, Fence};
 use lockgate_core::hash::stable_hash;
+use lockgate_core::mode::LockMode;
 use lockgate_node::hold_id::HoldId;
 use lockgate_node::peers::response::{AuditRecords, KeyPage};
 use lockgate_node::peers::{RPC_RESPONSE_BYTES_MAX, RpcOrigin, query, take_up_to_bytes};
@@ -15,7 +16,7 @@ use lockgate_telemetry::events::{OtherHolder, bytes_from_json};
 use serde_json::Value;
 
 use super::collector::EARLIER_EVENTS_MAX;
-use super::filter::Filter;
+use super::filter::{Filter, Party};
 use super::gaps::{Gap, Gaps};
 use super::key_finder::{KeyEvent, KeyFinder};
 use super::searcher::Searcher;
@@ -155,7 +156,13 @@ fn add_line(finder: &mut KeyFinder<'_>, filter: &Filter, line: AuditLine<'_>) ->
         hold: fence.or_else(|| Some(stable_hash(&[line.json(AuditField::Owner)?]))),
         is_shared: line.json(AuditField::Mode).is_some(),
     };
-    let has_owner = || is_transfer || line.bytes(AuditField::Owner).is_some_and(|owner| filter.has_owner(&owner));
+    let has_owner = || match &filter.party {
+        Some(party @ Party::Owner(_)) if !is_transfer => {
+            line.bytes(AuditField::Owner).is_some_and(|owner| party.matches(&owner, b""))
+        }
+        // The client is compared when the key is read.
+        _ => true,
+    };
     finder.add(event, || Some((filter.key.db, line.bytes(AuditField::Key)?)), has_owner);
     Some(())
 }
@@ -195,6 +202,7 @@ fn to_entry(record: &Value) -> Option<(Db, Arc<[u8]>, HistoryEntry)> {
         node: record["node"].as_str()?.into(),
         other,
         lease_end_us: record["ttl_ms"].as_u64().map(|ms| at_us.saturating_add(ms.saturating_mul(1000))),
+        counted: record["limit"].as_u64().and_then(|limit| LockMode::counted(limit, record["permits"].as_u64()?)),
     };
     Some((record["db"].as_u64()?.try_into().ok()?, bytes_from_json(&record["key"])?.into(), entry))
 }

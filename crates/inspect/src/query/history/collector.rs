@@ -23,6 +23,9 @@ pub(super) const COUNT_MAX: u64 = 10_000;
 /// Each node reads this many extra events, because the event that ends a hold is completed from the hold's earlier grant.
 const EXTRA_EVENTS: u64 = 64;
 
+/// A node tells its peers within this time which of their holds it has ended.
+const NOTICE_DELAY_US: u64 = 1_000_000;
+
 /// Of the grants and ends before a range of time, so many are read to find the holds that reach into it.
 pub(super) const EARLIER_EVENTS_MAX: usize = 1000;
 
@@ -93,7 +96,25 @@ impl HistoryCollector {
         }
         // A missing node may have seen the release.
         entries.retain(|entry| found.has_all_nodes() || entry.kind != HistoryKind::Expired);
-        Collected { timeline: merge_timeline(entries, current), ..found }
+        let mut timeline = merge_timeline(entries, current);
+        self.doubt_expiries_beside_crashes(&mut timeline);
+        Collected { timeline, ..found }
+    }
+
+    /// A peer that has crashed during a hold may have ended it, without having told the node that granted it.
+    fn doubt_expiries_beside_crashes(&self, timeline: &mut [HistoryEntry]) {
+        let Node { clock, membership, .. } = &*self.node;
+        let heartbeat_us = membership.local_node().heartbeat_interval_ms * 1000;
+        let roster = membership.roster();
+        for run in roster.ended_runs(clock.now()).filter(|run| !run.has_said_goodbye) {
+            let [seen_us, ended_us] = [run.last_seen, run.ended_at].map(|at| clock.unix_us_at(at));
+            for end in timeline.iter_mut().filter(|entry| entry.kind == HistoryKind::Expired) {
+                let granted_us = end.at_us.saturating_sub(end.elapsed_ms.unwrap_or(0).saturating_mul(1000));
+                if granted_us <= ended_us.min(seen_us + heartbeat_us) && seen_us <= end.at_us + NOTICE_DELAY_US {
+                    end.kind = HistoryKind::EndedByPeer;
+                }
+            }
+        }
     }
 
     pub fn history_for_peer(&self, key: &LockKey, count: u64, unix_us: RangeInclusive<u64>) -> Option<KeyHistory> {

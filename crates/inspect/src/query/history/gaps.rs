@@ -9,6 +9,7 @@ use super::node_history::NodeHistory;
 pub(super) enum Gap {
     Silent,
     Lost,
+    Stopped,
     NoHistory,
     Busy,
     AuditLog,
@@ -21,6 +22,7 @@ impl Gap {
         match self {
             Gap::Silent => "it did not answer",
             Gap::Lost => "it was lost",
+            Gap::Stopped => "it has stopped",
             Gap::NoHistory => "it keeps no history",
             Gap::Busy => "it is busy with other searches",
             Gap::AuditLog => "a part of its audit log was not written, or could not be read in time",
@@ -64,6 +66,16 @@ impl Gaps {
         self.missing.remove(&(node.clone(), Gap::NoHistory));
         let start = self.starts.entry(node.clone()).or_insert(Start { since_us, has_dropped_events: true });
         start.since_us = start.since_us.min(since_us);
+    }
+
+    /// A run of `node` has ended, and had events that the reply may need.
+    pub fn add_ended_run(&mut self, node: &Arc<str>, has_said_goodbye: bool) {
+        match self.starts.get_mut(node) {
+            // The node runs again, and its start says how far back it reaches.
+            Some(start) => start.has_dropped_events = true,
+            None if self.missing.iter().any(|(known, _)| known == node) => {}
+            None => self.add(node, if has_said_goodbye { Gap::Stopped } else { Gap::Lost }),
+        }
     }
 
     /// Adds the gaps of another key.

@@ -73,7 +73,7 @@ impl<'a> KeyFinder<'a> {
         if key.is_decided || matches!(key.name, Name::Other) {
             return;
         }
-        key.has_owner = key.has_owner || self.filter.owner.is_none() || has_owner();
+        key.has_owner = key.has_owner || self.filter.party.is_none() || has_owner();
         let mut may_match = at_ms >= *self.filter.unix_ms.start();
         if !may_match && kind.ends_hold() {
             self.ends.insert((key_hash, hold));

@@ -75,7 +75,7 @@ fn find_in_memory(searcher: &Searcher, filter: &Filter) -> NamesByTime {
             hold: record.hold.or_else(of_value).map(|hold| hold.0),
             is_shared: record.hold.is_some_and(HoldId::is_in_group),
         };
-        finder.add(event, || record.key, || filter.has_owner(record.owner));
+        finder.add(event, || record.key, || filter.has_party(record.owner, record.client));
     });
     finder.finish()
 }

@@ -28,7 +28,7 @@ use lockgate_store::{HoldSelection, Store, StoreError};
 use super::listing::LockListing;
 use super::name_access::check_readable;
 use super::outage::{is_outage, read_unless_down};
-use crate::history::{HistoryEntry, is_same_hold};
+use crate::history::{HistoryEntry, is_same_hold, name_other_holders};
 use crate::holders::LockReader;
 use collector::COUNT_MAX;
 use filter::Filter;
@@ -82,8 +82,13 @@ impl HistoryQuery {
         if gaps.starts.is_empty() && gaps.missing.iter().all(|(_, gap)| *gap == Gap::NoHistory) {
             return Ok(array([]));
         }
-        for (id, _) in node.membership.roster().dead_peers(node.clock.now()) {
-            gaps.add(id, Gap::Lost);
+        let oldest_us = events.last().filter(|_| events.len() >= filter.count).map(|(_, oldest)| oldest.at_us);
+        let needed_since_us = oldest_us.unwrap_or(0).max(*filter.unix_us().start());
+        for run in node.membership.roster().ended_runs(node.clock.now()) {
+            // A node that only seems dead may still be recording.
+            if !run.has_said_goodbye || needed_since_us <= node.clock.unix_us_at(run.ended_at) {
+                gaps.add_ended_run(&run.id, run.has_said_goodbye);
+            }
         }
         Ok(reply::history_reply(&events, &gaps, filter))
     }
@@ -226,7 +231,7 @@ impl HistoryQuery {
         silent_nodes: &[Arc<str>],
         gaps: &mut Gaps,
     ) -> (Vec<HistoryEntry>, u64) {
-        let count = if filter.owner.is_some() { COUNT_MAX } else { filter.count as u64 };
+        let count = if filter.party.is_some() { COUNT_MAX } else { filter.count as u64 };
         let memory =
             self.collector.collect(&filter.key, current, count, filter.unix_us(), silent_nodes, RPC_TIMEOUT).await;
         let memory_since_us = memory.nodes.iter().map(|history| history.since_us).max().unwrap_or(u64::MAX);
@@ -255,4 +260,5 @@ fn add_earlier_events(timeline: &mut Vec<HistoryEntry>, logged: Vec<HistoryEntry
     let known: FastSet<_> = timeline.iter().map(identify).collect();
     timeline.extend(logged.into_iter().rev().filter(|entry| !known.contains(&identify(entry))));
     timeline.sort_by_key(|entry| Reverse(entry.at_us));
+    name_other_holders(timeline);
 }

@@ -55,6 +55,7 @@ impl NodeHistory {
                 node: node.clone(),
                 other: None,
                 lease_end_us: None,
+                counted: None,
             })
         };
         let entries = events.0.into_iter().filter_map(to_entry).collect();

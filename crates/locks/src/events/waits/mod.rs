@@ -381,14 +381,19 @@ impl Waits {
     /// Keeps the client's wait open while `call` may block.
     #[inline]
     pub fn begin_call(&self, call: &TrackedCall<'_>, listener: &dyn Listener) {
-        let Some(key) = call.keys.first().filter(|_| call.may_wait() && !call.is_counted_after_reply) else { return };
-        let Some(mut shard) = self.lock_if_used(key) else { return };
-        let hash = self.hash(key, call.waiting_client());
-        if let Some(wait) = shard.resume_wait(hash, call, listener) {
-            let busy_until = Some(call.arrived_at.plus_ms(call.wait_ms));
-            let mut wait = OpenWait { last_at: wait.last_at.max(call.arrived_at), busy_until, ..wait };
-            wait.report_if_due(&self.reports);
-            shard.insert_wait(hash, wait);
+        if !call.may_wait() || call.is_counted_after_reply {
+            return;
+        }
+        // The wait of a call for several keys is kept under the one that has held it up.
+        for key in call.keys {
+            let Some(mut shard) = self.lock_if_used(key) else { continue };
+            let hash = self.hash(key, call.waiting_client());
+            if let Some(wait) = shard.resume_wait(hash, call, listener) {
+                let busy_until = Some(call.arrived_at.plus_ms(call.wait_ms));
+                let mut wait = OpenWait { last_at: wait.last_at.max(call.arrived_at), busy_until, ..wait };
+                wait.report_if_due(&self.reports);
+                shard.insert_wait(hash, wait);
+            }
         }
     }
 
@@ -559,6 +564,19 @@ impl Waits {
                 }
             }
             shared.is_used.store(shard.expire(now), Ordering::Relaxed);
+        }
+    }
+
+    /// Passes on the keys and the owner of each wait that has not ended, and its length in µs unless [`Self::preview`] has that.
+    pub fn for_each_open(&self, now: MonotonicTime, mut visit: impl FnMut(&[LockKey], &[u8], Option<u64>)) {
+        for shared in self.shards.iter().filter(|shared| shared.is_used.load(Ordering::Relaxed)) {
+            for wait in shared.shard.lock().waits.values() {
+                let until = match wait.busy_until {
+                    Some(deadline) => Some(deadline.min(now)),
+                    None => (!wait.is_blocking).then_some(wait.last_at),
+                };
+                visit(&wait.keys, &wait.owner, until.map(|until| until.micros_since(wait.first_at)));
+            }
         }
     }
 

@@ -58,8 +58,14 @@ impl WaitQueue {
 
     /// How long each waiter that is no standby has waited, in ms, best first.
     pub fn counted_waits_ms(&self, now: MonotonicTime) -> impl Iterator<Item = u64> {
+        self.counted_waits(now).map(|(_, waited_ms)| waited_ms)
+    }
+
+    /// The same, each after its owner.
+    pub fn counted_waits(&self, now: MonotonicTime) -> impl Iterator<Item = (&[u8], u64)> {
         let calls = (0..).map_while(|before| self.ranked_waiters.nth(before)).map(|(_, id)| &self.calls[id]);
-        calls.filter(|call| !call.request.is_standby).map(move |call| now.micros_since(call.requested_at) / 1000)
+        let counted = calls.filter(|call| !call.request.is_standby);
+        counted.map(move |call| (call.request.value_spec.display_owner(), now.micros_since(call.requested_at) / 1000))
     }
 
     /// How many of those waits belong to a `LOCK.ACQUIREANY` that another queue counts.

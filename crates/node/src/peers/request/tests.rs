@@ -76,6 +76,8 @@ fn requests_about_waiters_and_deadlocks_keep_their_wire_form() {
     pin("suspect|0||5", VerifyVictim { call: CallId(5) });
     pin("first|3|k", FirstWaiter { key: key() });
     pin("waits|0|", WaitEdges);
+    pin("waitsin|0||3", WaitEdgesInDb { db: 3 });
+    pin("deadlocksin|0||3", DeadlocksInDb { db: 3 });
     pin("deadlocks|0||5", DeadlockHistory { max: 5 });
 }
 
@@ -138,7 +140,8 @@ fn requests_about_recovery_and_inspection_keep_their_wire_form() {
     pin("history|3|k|5|6|4", ReadHistory { key: key(), count: 5, until_us: Some(6), since_us: Some(4) });
     pin("lock_names|3||7|5", ListLockNames { db: 3, cursor: 7, max: 5 });
     pin("long_waits|0||5", ListLongestWaits { max: 5 });
-    let search = |owner| HistorySearch { is_glob: true, since_ms: 5, until_ms: 6, count: 7, owner };
+    let search =
+        |owner| HistorySearch { is_glob: true, since_ms: 5, until_ms: 6, count: 7, owner, is_owner_pattern: None };
     pin("history_keys|3|k|1|5|6|7", FindHistoryKeys { key: key(), search: search(None) });
     pin("history_audit|3|k|1|5|6|7|ann", SearchAudit { key: key(), search: search(Some(bytes("ann"))) });
     let notice = HoldNotice { key: key(), hold: 5, ago_us: 6, lease_ms: OrEmpty(None), is_counted: true };

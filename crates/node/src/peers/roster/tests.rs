@@ -20,6 +20,7 @@ fn node_with_key(signing_key: SigningKey, id: &str, run_id: u64) -> Membership {
             peer_timeout_ms: 3000,
         },
         signing_key,
+        &[],
     );
     node.roster().begin_subscription(run_id);
     node.roster().on_subscribed(at(0));

@@ -7,7 +7,7 @@ use super::admission::{switch_upstream_identity, sync_upstream_identity};
 use super::parse::{HelloCommand, HelloOption, auth_credentials};
 use super::recheck::reauthorize_transaction;
 use super::unknown_keys::ask_for_keys;
-use super::upstream_user;
+use super::{SessionAuth, upstream_user};
 use crate::session::commands::{LocalReply, execute_acl_command, not_in_multi_error, not_while_subscribed_error};
 use crate::session::{Connection, Disconnected, SerialError, SerialResult};
 use crate::users::AclAccounts;
@@ -77,25 +77,25 @@ async fn log_in_with_hello(conn: &mut Connection, hello: &HelloCommand) -> Seria
 
 /// Checks the password of an `AUTH` for a Lockgate user, without logging the client in. Returns the user, and the list that it is from.
 pub(super) async fn check_password(
-    conn: &Connection,
+    auth: &SessionAuth,
     accounts: &AclAccounts,
     argv: &[&[u8]],
 ) -> SerialResult<(Arc<Users>, Arc<User>)> {
     let claimed = auth_credentials(argv).map(|credentials| Identity::Named(credentials.into()));
     if let Some(claimed) = &claimed {
-        conn.while_connected(conn.auth.throttle_login(claimed)).await?.map_err(SerialError::Reply)?;
+        auth.throttle_login(claimed).await.map_err(SerialError::Reply)?;
     }
     let users = accounts.snapshot().1;
     let user = execute_auth(argv, &users).cloned().map_err(|error| {
         if let (AuthError::WrongPassword, Some(claimed)) = (error, &claimed) {
-            let client = client_info_line(conn.info());
+            let client = client_info_line(&auth.info);
             accounts.log_denial(AclLogReason::Auth, AclLogContext::TopLevel, b"AUTH", upstream_user(claimed), &client);
-            conn.auth.record_wrong_password(claimed);
+            auth.record_wrong_password(claimed);
         }
         SerialError::reply(error)
     })?;
     if let Some(claimed) = &claimed {
-        conn.worker().shared.auth_throttle.record_success(claimed);
+        auth.worker.shared.auth_throttle.record_success(claimed);
     }
     Ok((users, user))
 }
@@ -103,7 +103,7 @@ pub(super) async fn check_password(
 /// Runs `AUTH` for a Lockgate user. On success, the caller sends the reply.
 async fn log_in(conn: &mut Connection, argv: &[&[u8]]) -> SerialResult {
     let Some(accounts) = conn.worker().shared.acl_accounts.clone() else { return Ok(()) };
-    let (users, user) = check_password(conn, &accounts, argv).await?;
+    let (users, user) = conn.while_connected(check_password(&conn.auth, &accounts, argv)).await??;
     if accounts.forwards_client_credentials
         && let Some(credentials) = auth_credentials(argv)
         && let Some(refused) = switch_upstream_identity(conn, Identity::Named(credentials.into())).await?

@@ -9,6 +9,7 @@ mod probes;
 mod protected_mode;
 mod recheck;
 mod reserved;
+mod sign_in;
 mod unknown_keys;
 
 use std::rc::Rc;
@@ -29,6 +30,7 @@ pub use self::parse::{
 pub use self::probes::ProbeError;
 pub use self::protected_mode::enforce_protected_mode;
 pub use self::reserved::{authorize_reserved, finish_streamed_reserved, may_stream_reserved_key};
+pub use self::sign_in::SignInError;
 pub use self::unknown_keys::authorize_serially;
 use super::backend::SessionChange;
 use super::error::{SerialError, SerialResult};
@@ -113,6 +115,10 @@ impl SessionAuth {
             auth_check,
             connection_permit: None,
         }
+    }
+
+    pub fn worker(&self) -> &Rc<Worker> {
+        &self.worker
     }
 
     pub fn key(&self) -> &LinkKey {
@@ -272,6 +278,14 @@ impl SessionAuth {
             self.record_wrong_password(&key.identity);
         }
         Ok(reply)
+    }
+
+    /// Whether the upstream refuses `user` without a password. If so, this adds an entry to its `ACL LOG`.
+    async fn has_upstream_password(&self, user: &[u8]) -> SerialResult<bool> {
+        let request = Credentials { user: Some(user.to_vec()), password: Vec::new() }.auth_command();
+        let key = LinkKey { identity: Identity::Anonymous, ..UNAUTHENTICATED_LINK_KEY };
+        let (.., reply) = request_on_new_link(self.worker.router.clone(), &key, &request).await?;
+        Ok(reply.strip_prefix(b"-").is_some_and(is_wrong_password))
     }
 
     /// Delays an authentication attempt if wrong passwords came from the client's address. Returns an error frame if too many attempts are

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use super::SessionAuth;
 use crate::wire::{DISCARD_COMMAND, MULTI_COMMAND, as_byte_slices, encoded};
-use lockgate_resp::commands::lock_permissions::{Probe, ProbeResult, READ_ANY_KEY, WRITE_ANY_KEY};
+use lockgate_resp::commands::lock_permissions::{Probe, ProbeResult, READ_ANY_KEY, WRITE_ANY_KEY, WRITE_KEY};
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::connect::LinkKey;
@@ -58,6 +58,12 @@ impl SessionAuth {
 
     pub async fn can_read_upstream_key(&self, key: &[u8]) -> Result<bool, ProbeError> {
         Ok(self.passes_with(&READ_ANY_KEY, encoded(&[b"GET", key])).await? == Some(true))
+    }
+
+    pub async fn can_write_upstream_key(&self, key: &[u8]) -> Result<bool, ProbeError> {
+        let mut command = as_byte_slices(WRITE_KEY.command);
+        command[1] = key;
+        Ok(self.passes_with(&WRITE_KEY, encoded(&command)).await? == Some(true))
     }
 }
 

@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use super::login::check_password;
 use super::parse::{HelloCommand, auth_credentials};
-use super::{UNAUTHENTICATED_LIMITS, UNAUTHENTICATED_LINK_KEY, is_wrong_password, request_on_new_link};
+use super::{UNAUTHENTICATED_LIMITS, UNAUTHENTICATED_LINK_KEY};
 use crate::session::{Connection, Disconnected, SerialError, SerialResult};
 use crate::wire::{as_byte_slices, is_error, split_args};
 use crate::worker::Worker;
@@ -130,14 +130,14 @@ async fn is_real_password(conn: &Connection, credentials: Credentials) -> Serial
     let worker = conn.worker();
     let user_name = credentials.user_or_default().to_vec();
     if let Some(accounts) = &worker.shared.acl_accounts {
-        let (_, user) = check_password(conn, accounts, &[b"AUTH", &user_name, &credentials.password]).await?;
+        let argv: [&[u8]; 3] = [b"AUTH", &user_name, &credentials.password];
+        let (_, user) = conn.while_connected(check_password(&conn.auth, accounts, &argv)).await??;
         if !user.is_nopass() || !accounts.forwards_client_credentials {
             return Ok(!user.is_nopass());
         }
     }
     // With the user's name, a server without a password answers as for any other user with `nopass`.
-    let credentials = Credentials { user: Some(user_name), ..credentials };
-    let without_password = Credentials { password: Vec::new(), ..credentials.clone() }.auth_command();
+    let credentials = Credentials { user: Some(user_name.clone()), ..credentials };
     let request = credentials.auth_command();
     let key = LinkKey { identity: Identity::Named(credentials.into()), ..UNAUTHENTICATED_LINK_KEY };
     let reply = conn.while_connected(conn.auth.validate_on_upstream(request, &key)).await??;
@@ -148,8 +148,5 @@ async fn is_real_password(conn: &Connection, credentials: Credentials) -> Serial
     if conn.while_connected(worker.shared.login_requirement.check(&worker.router)).await? == Some(true) {
         return Ok(true);
     }
-    let key = LinkKey { identity: Identity::Anonymous, ..UNAUTHENTICATED_LINK_KEY };
-    let (.., reply) =
-        conn.while_connected(request_on_new_link(worker.router.clone(), &key, &without_password)).await??;
-    Ok(reply.strip_prefix(b"-").is_some_and(is_wrong_password))
+    conn.while_connected(conn.auth.has_upstream_password(&user_name)).await?
 }

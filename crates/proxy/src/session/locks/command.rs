@@ -31,10 +31,8 @@ impl LockClient {
         if conn.is_user_unknown() {
             return Err(SerialError::reply(UNKNOWN_USER_ERROR));
         }
-        if conn.auth.account().is_none()
-            && let Some(needed) = required_permission(&request)
-        {
-            conn.while_connected(Box::pin(check_lock_permission(conn, name, needed))).await??;
+        if required_permission(&request).is_some() {
+            conn.while_connected(Box::pin(check_lock_permission(&conn.auth, name, &request))).await??;
         }
         let answer = match request {
             LockRequest::Engine(call) => Box::pin(self.call_lock_engine(conn, command, call)).await?,

@@ -34,6 +34,7 @@ pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
 pub use self::observed::{Sender, read_around, send_observed};
 pub use self::observed_pipeline::ObservedPipeline;
 pub use self::pause::{PauseOutcome, wait_out_client_pause};
+pub use self::permissions::{check_lock_permission, find_missing_permission, find_upstream_denial};
 use self::pipelined::PipelinedLockCalls;
 pub use self::quorum::{StreamedKeyScanner, is_exec_with_lock_writes, route_quorum_command};
 use self::set_nx_holds::SetNxHolds;

@@ -1,33 +1,68 @@
 //! Checks the upstream's ACL for `LOCK.*` commands that have no key.
 
 use crate::session::auth::ProbeError;
-use crate::session::{Connection, SerialError, SerialResult, SessionAuth};
+use crate::session::{SerialError, SerialResult, SessionAuth};
 use crate::wire::error_reply;
-use lockgate_resp::commands::lock_permissions::{ADMIN_PROBES, Probe, RequiredPermission};
+use lockgate_resp::commands::glob::CompiledGlob;
+use lockgate_resp::commands::lock_args::LockRequest;
+use lockgate_resp::commands::lock_permissions::{ADMIN_PROBES, Probe, required_permission};
 use lockgate_telemetry::events::AuditEvent;
 use lockgate_upstream::call::CallError;
 
-/// Asks the upstream whether the client has the permission that the command `name` needs. During an outage the client gets an error, but
-/// stays connected.
-pub async fn check_lock_permission(conn: &Connection, name: &[u8], needed: RequiredPermission) -> SerialResult {
-    let auth = &conn.auth;
-    let to_reply = |error: ProbeError| SerialError::Reply(error_reply(error.into_text()));
-    match conn.worker().router.available_master().info_access_if_down(&auth.key().identity) {
-        // Read-only status commands stay available during an outage, when they are needed most.
-        Some((_, true)) if needed.is_info_permission() => return Ok(()),
-        Some((reason, _)) => return Err(to_reply(ProbeError::Call(CallError::Unavailable(reason.to_string())))),
-        None => {}
-    }
-    let denial = match auth.passes(&needed.probe).await.map_err(to_reply)? {
-        Some(true) => return Ok(()),
-        Some(false) => needed.denial(name),
-        None => match failed_admin_probe(auth, needed.is_write).await.map_err(to_reply)? {
-            Some(failed) => needed.denial_without_command(name, failed),
-            None => return Ok(()),
-        },
+const PATTERN_ERROR: &str = "NOPERM this pattern matches keys that this user may not SET; use a narrower pattern";
+
+/// Asks the upstream whether the client may run `request`, which it has sent as the command `name`. During an outage the client gets an
+/// error, but stays connected.
+pub async fn check_lock_permission(auth: &SessionAuth, name: &[u8], request: &LockRequest) -> SerialResult {
+    let denial = find_upstream_denial(auth, name, request).await;
+    let Some(denial) = denial.map_err(|error| SerialError::Reply(error_reply(error.into_text())))? else {
+        return Ok(());
     };
     auth.audit(&AuditEvent::denied(name, denial.as_bytes()), auth.user());
     Err(SerialError::reply(denial))
+}
+
+/// The error, without `-`, if the upstream's ACL does not allow `request`. Lockgate's own users have been authorized before.
+pub async fn find_upstream_denial(
+    auth: &SessionAuth,
+    name: &[u8],
+    request: &LockRequest,
+) -> Result<Option<String>, ProbeError> {
+    if auth.account().is_some() {
+        return Ok(None);
+    }
+    if let Some(denial) = find_missing_permission(auth, name, request).await? {
+        return Ok(Some(denial));
+    }
+    let LockRequest::Engine(command) = request else { return Ok(None) };
+    // The upstream does not tell its patterns to every user, and can only be asked about single keys.
+    for example in command.changed_pattern().iter().flat_map(|pattern| CompiledGlob::new(pattern).examples()) {
+        if !auth.can_write_upstream_key(&example).await? {
+            return Ok(Some(PATTERN_ERROR.to_owned()));
+        }
+    }
+    Ok(None)
+}
+
+/// The error if the user lacks the upstream's command that stands for `request`.
+pub async fn find_missing_permission(
+    auth: &SessionAuth,
+    name: &[u8],
+    request: &LockRequest,
+) -> Result<Option<String>, ProbeError> {
+    let Some(needed) = required_permission(request) else { return Ok(None) };
+    match auth.worker().router.available_master().info_access_if_down(&auth.key().identity) {
+        // Read-only status commands stay available during an outage, when they are needed most.
+        Some((_, true)) if needed.is_info_permission() => return Ok(None),
+        Some((reason, _)) => return Err(ProbeError::Call(CallError::Unavailable(reason.to_string()))),
+        None => {}
+    }
+    Ok(match auth.passes(&needed.probe).await? {
+        Some(is_permitted) => (!is_permitted).then(|| needed.denial(name)),
+        None => {
+            failed_admin_probe(auth, needed.is_write).await?.map(|failed| needed.denial_without_command(name, failed))
+        }
+    })
 }
 
 /// `None` for an administrator, who may access all keys and run an administrative command.

@@ -64,6 +64,10 @@ pub enum ArgsError {
     PermitsAboveLimit { permits: u64, limit: u64 },
     #[error("ERR the pattern must have 1 to {max} bytes; use * to freeze every lock")]
     PatternLength { max: usize },
+    #[error(
+        "ERR the pattern begins or ends with whitespace, so it would freeze other keys than it seems to; remove that, or write it as [ ]"
+    )]
+    PatternWhitespace,
     #[error("ERR the reason must have 1 to {max} bytes; refused clients are shown it")]
     ReasonLength { max: usize },
     #[error("ERR numkeys is missing")]

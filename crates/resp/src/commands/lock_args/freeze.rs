@@ -25,6 +25,9 @@ impl FreezeArgs {
         if !(1..=PATTERN_BYTES_MAX).contains(&pattern.len()) {
             return Err(ArgsError::PatternLength { max: PATTERN_BYTES_MAX });
         }
+        if str::from_utf8(&pattern).is_ok_and(|text| text.trim_matches(is_blank) != text) {
+            return Err(ArgsError::PatternWhitespace);
+        }
         if reason.trim_ascii().is_empty() || reason.len() > REASON_BYTES_MAX {
             return Err(ArgsError::ReasonLength { max: REASON_BYTES_MAX });
         }
@@ -49,4 +52,9 @@ fn parse_allowed_level(text: &[u8]) -> Result<PriorityLevel, ArgsError> {
         Some(PriorityLevel::Low) => Err(ArgsError::AllowsEverything),
         Some(level) => Ok(level),
     }
+}
+
+/// Whitespace, or one of the characters without width that come with pasted text.
+fn is_blank(letter: char) -> bool {
+    letter.is_whitespace() || matches!(letter, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
 }

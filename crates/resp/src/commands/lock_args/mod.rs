@@ -17,7 +17,7 @@
 //! LOCK.HOLDERS    key [OWNER owner]
 //! LOCK.OBSERVE    key fence [WAIT ms]
 //! LOCK.QUEUE      key [COUNT n]
-//! LOCK.HISTORY    key [COUNT n] [OWNER owner] [SINCE ms] [UNTIL ms] [GLOB]
+//! LOCK.HISTORY    key [COUNT n] [OWNER owner | WHO pattern] [SINCE ms] [UNTIL ms] [GLOB]
 //! LOCK.PROFILE    [COUNT n] [BY waited | held | grants | overruns]
 //! LOCK.LIST       cursor [MATCH glob] [COUNT n] [OWNER owner] [NOSCAN]
 //! LOCK.FORCE      key [OWNER owner [FENCE n]]
@@ -350,6 +350,16 @@ impl LockCommand {
                 | LockCommand::Forget { .. }
                 | LockCommand::SlowLog(SlowLogArgs::Reset)
         )
+    }
+
+    /// The pattern of the keys that the command changes, if it has one in place of keys.
+    pub fn changed_pattern(&self) -> Option<&[u8]> {
+        match self {
+            LockCommand::Freeze(FreezeArgs { pattern, .. })
+            | LockCommand::Thaw { pattern }
+            | LockCommand::Forget { family: pattern } => Some(pattern),
+            _ => None,
+        }
     }
 
     /// Whether Lockgate must keep working on the command in the background, because the client may wait or the lease is renewed for it.

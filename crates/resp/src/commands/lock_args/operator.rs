@@ -52,13 +52,15 @@ pub struct HistoryArgs {
     pub is_glob: bool,
     pub count: Option<u64>,
     pub owner: Option<Arc<[u8]>>,
+    /// `owner` is the pattern of `WHO`, which also matches a client.
+    pub is_owner_pattern: bool,
     /// Unix times, both included.
     pub since_ms: Option<u64>,
     pub until_ms: Option<u64>,
 }
 
 impl HistoryArgs {
-    /// Parses `key [COUNT n] [OWNER owner] [SINCE ms] [UNTIL ms] [GLOB]`.
+    /// Parses `key [COUNT n] [OWNER owner | WHO pattern] [SINCE ms] [UNTIL ms] [GLOB]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, ArgsError> {
         let parse_time = |text| parse_unsigned(text).ok_or(ArgsError::Time);
         let mut count = None;
@@ -66,19 +68,32 @@ impl HistoryArgs {
         let mut since_ms = None;
         let mut until_ms = None;
         let mut glob = None;
+        let mut is_owner_pattern = false;
         let mut remaining = args[1..].iter();
         while let Some(keyword) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(keyword));
             match keyword.to_ascii_lowercase().as_slice() {
                 b"count" => set_option_once(&mut count, keyword, parse_count(value()?))?,
                 b"owner" => set_option_once(&mut owner, keyword, Ok(value()?.into()))?,
+                b"who" => {
+                    is_owner_pattern = true;
+                    set_option_once(&mut owner, keyword, Ok(value()?.into()))?;
+                }
                 b"since" => set_option_once(&mut since_ms, keyword, parse_time(value()?))?,
                 b"until" => set_option_once(&mut until_ms, keyword, parse_time(value()?))?,
                 b"glob" => set_option_once(&mut glob, keyword, Ok(()))?,
                 _ => return Err(syntax_error(keyword)),
             }
         }
-        Ok(HistoryArgs { key: args[0].into(), is_glob: glob.is_some(), count, owner, since_ms, until_ms })
+        Ok(HistoryArgs {
+            key: args[0].into(),
+            is_glob: glob.is_some(),
+            count,
+            owner,
+            is_owner_pattern,
+            since_ms,
+            until_ms,
+        })
     }
 }
 
