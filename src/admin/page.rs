@@ -17,7 +17,7 @@ const CSS_MIME: &str = "text/css; charset=utf-8";
 const JS_MIME: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and text of each file.
-const DASHBOARD_FILES: [(&str, &str, &str); 24] = [
+const DASHBOARD_FILES: [(&str, &str, &str); 26] = [
     ("/", HTML_MIME, include_str!("page/index.html")),
     ("/page/page.css", CSS_MIME, include_str!("page/page.css")),
     ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -35,6 +35,8 @@ const DASHBOARD_FILES: [(&str, &str, &str); 24] = [
     ("/page/model.js", JS_MIME, include_str!("page/model.js")),
     ("/page/names.js", JS_MIME, include_str!("page/names.js")),
     ("/page/panels.js", JS_MIME, include_str!("page/panels.js")),
+    ("/page/patch.js", JS_MIME, include_str!("page/patch.js")),
+    ("/page/session.js", JS_MIME, include_str!("page/session.js")),
     ("/page/profile.js", JS_MIME, include_str!("page/profile.js")),
     ("/page/route.js", JS_MIME, include_str!("page/route.js")),
     ("/page/tiles.js", JS_MIME, include_str!("page/tiles.js")),
@@ -44,7 +46,7 @@ const DASHBOARD_FILES: [(&str, &str, &str); 24] = [
     ("/page/uPlot.min.css", CSS_MIME, include_str!("page/uPlot.min.css")),
 ];
 
-/// Whether `path` is a dashboard file, for which browsers get a basic authentication challenge.
+/// Whether `path` is a dashboard file.
 pub(super) fn is_dashboard_path(path: &str) -> bool {
     DASHBOARD_FILES.iter().any(|(file_path, ..)| *file_path == path)
 }

@@ -1,6 +1,6 @@
 //! The admin dashboard in headless Chromium. The scenarios are in `tests/clients/node/page.mjs`.
 
-use lockgate_testkit::{Admin, Lockgate, RedisServer, tools};
+use lockgate_testkit::{Admin, Cluster, Lockgate, RedisServer, SentinelDeployment, ServerKind, tools};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -30,6 +30,7 @@ fn run_scenario_on(scenario: &str, server: &RedisServer, url: &str, config: &str
                 .map(|number: u32| number.to_string()),
         )
         .env("UPSTREAM_PORT", server.port().to_string())
+        .env("PYTHON", tools::client_script("page_clients.py").get_program())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -46,7 +47,7 @@ fn run_scenario_on(scenario: &str, server: &RedisServer, url: &str, config: &str
 }
 
 #[test]
-fn markup_is_escaped_and_forcing_a_lock_needs_the_token() {
+fn markup_is_escaped_and_a_lock_is_forced_by_keyboard() {
     run_scenario("hostile");
 }
 
@@ -56,6 +57,40 @@ fn the_password_of_redis_is_asked_for_once_and_a_wrong_one_is_called_wrong() {
     let password = "pä€s:1";
     server.wire().call(&["CONFIG", "SET", "requirepass", password]);
     run_scenario_on("password", &server, &server.url().replace("://", &format!("://:{password}@")), "", password);
+}
+
+#[test]
+fn a_team_signs_in_and_is_offered_only_what_it_may_do() {
+    let server = RedisServer::start();
+    let config = "admin_token = 's3cret'\nacl.users = ['user default on nopass ~* &* +@all', \
+                  'user orders on >orders ~orders:* +@lock +info +lock.freeze +lock.thaw', 'user viewer on >viewer %R~orders:* +@read']";
+    run_scenario_on("team", &server, &server.url(), config, "s3cret");
+}
+
+#[test]
+fn the_locks_of_redis_py_are_shown_selected_searched_and_explained() {
+    let server = RedisServer::start();
+    let config = "admin_token = 's3cret'\nlock_keys = [{ match = 'Payroll:*', fair = true }]";
+    run_scenario_on("library", &server, &server.url(), config, "s3cret");
+}
+
+#[test]
+fn the_view_outlasts_a_reload_and_every_hold_and_waiter_is_within_reach() {
+    run_scenario("reach");
+}
+
+#[test]
+fn the_banner_names_the_master_that_sentinel_watches() {
+    let set = SentinelDeployment::start(ServerKind::Redis70);
+    // A failover would end the outage before the page has to show it.
+    set.servers[1].wire().run("CONFIG SET replica-priority 0");
+    run_scenario_on("banner", &set.servers[set.master().unwrap()], &set.url(), "admin_token = 's3cret'", "s3cret");
+}
+
+#[test]
+fn the_banner_names_the_master_of_a_cluster_that_is_down() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    run_scenario_on("banner", &cluster.servers[0], &cluster.url(), "admin_token = 's3cret'", "s3cret");
 }
 
 #[test]

@@ -2,42 +2,44 @@
 
 import { encoded } from './dom.js';
 
-const STORED = 'lockgate-token';
+const STORED = 'lockgate-credential';
 /** A node that hangs must not keep the browser's few connections. */
 const TIMEOUT = 15_000;
 let answeredAt = performance.now();
-let askForToken = async () => null;
-let onAccepted = () => {};
-/** The token, for a browser that allows no storage. */
-let remembered = null;
-/** Pending while the user is asked, so that the page's many requests share one question. */
-let login = null;
-/** The user has called the question off. From then on only a change asks again. */
-let isDeclined = false;
+let signedOut = () => {};
+/** The value of the `Authorization` header. It is kept for this tab, or without storage until the page is loaded again. */
+let credential = null;
+try { credential = sessionStorage.getItem(STORED); } catch { /* Then it is asked for. */ }
 
-/** `ask` resolves to the token, or to null. `accepted` is called once a token has worked. */
-export function onTokenNeeded(ask, accepted) {
-  askForToken = ask;
-  onAccepted = accepted;
-}
+/** `handler` is called when the node wants another credential than the page has. */
+export function onSignedOut(handler) { signedOut = handler; }
 
 /** For how long the node has answered no request, in ms. */
 export const silence = () => performance.now() - answeredAt;
 
-/** No requests are sent while nobody looks, or while the token is asked for. */
+/** No requests are sent while nobody looks. */
 export function excuseSilence() { answeredAt = performance.now(); }
 
-export function token() {
-  try { return sessionStorage.getItem(STORED) ?? remembered; } catch { return remembered; }
-}
+export const hasCredential = () => credential !== null;
 
-export function setToken(value) {
-  remembered = value;
-  isDeclined = false;
+export function setCredential(value) {
+  credential = value;
   try {
     if (value) sessionStorage.setItem(STORED, value);
     else sessionStorage.removeItem(STORED);
   } catch { /* Then it is asked for after each reload. */ }
+}
+
+/** Keeps the credential if the node accepts it. A token has no `name`. */
+export async function signIn(name, password) {
+  // Basic authentication, because a password can have characters that a header cannot.
+  const value = `Basic ${btoa(String.fromCharCode(...new TextEncoder().encode(`${name}:${password}`)))}`;
+  const response = await request('GET', '/api/session', value);
+  const wrong = new Error('That was wrong. Try again.');
+  const { user } = await read(response).catch((error) => { throw error.status === 401 && !error.message.includes('no password') ? wrong : error; });
+  // An open node ignores a token.
+  if (user === null) throw wrong;
+  setCredential(value);
 }
 
 let operatorName = null;
@@ -52,8 +54,7 @@ export function setOperator(name) {
   try { localStorage.setItem('lockgate-operator', operatorName); } catch { /* For this time only, then. */ }
 }
 
-/** Basic authentication, because a password can have characters that a header cannot. */
-const headers = (secret = token()) => (secret ? { authorization: `Basic ${btoa(String.fromCharCode(...new TextEncoder().encode(`:${secret}`)))}` } : {});
+const headers = (authorization = credential) => (authorization ? { authorization } : {});
 
 export class Refused extends Error {
   constructor(status, says) { super(says); this.status = status; }
@@ -61,45 +62,30 @@ export class Refused extends Error {
 
 async function read(response) {
   const body = await response.json().catch(() => null);
-  // The rest of this error tells a program which header to send.
-  if (response.status === 401 && body?.error) throw new Refused(401, `${body.error.split(';')[0]}; enter it under "Admin token"`);
   if (!response.ok && response.status !== 503) throw new Refused(response.status, body?.error ?? response.statusText);
   if (body === null) throw new Error('Lockgate did not answer');
   if (body.error) throw new Refused(response.status, body.error);
   return body;
 }
 
-/** Sends a request. Where the token is missing or wrong, asks for it until it is accepted or the user gives up. */
-async function send(method, path) {
-  const attempt = async (secret) => {
-    const from = method === 'GET' ? {} : { from: encodeURIComponent(operator() || 'dashboard') };
-    const response = await fetch(path, { method, headers: { ...headers(secret), ...from }, cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT) })
-      .catch(() => { throw new Error(`Lockgate did not answer${method === 'GET' ? '' : ', so it is unknown whether the change was made'}`); });
-    answeredAt = performance.now();
-    return response;
-  };
-  const sent = token();
-  const response = await attempt(sent);
-  if (response.status !== 401) return response;
-  if (token() && token() !== sent) return send(method, path);
-  if (login || (isDeclined && method === 'GET')) return response;
-  login = logIn(attempt, response, Boolean(sent)).finally(() => { login = null; });
-  return login;
+async function request(method, path, authorization) {
+  const from = method === 'GET' ? {} : { from: encodeURIComponent(operator() || 'dashboard') };
+  const response = await fetch(path, { method, headers: { ...headers(authorization), ...from }, cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT) })
+    .catch(() => { throw new Error(`Lockgate did not answer${method === 'GET' ? '' : ', so it is unknown whether the change was made'}`); });
+  answeredAt = performance.now();
+  return response;
 }
 
-async function logIn(attempt, refusal, wasWrong) {
-  setToken(null);
-  const { error } = await refusal.clone().json();
-  const given = await askForToken(error, wasWrong);
-  if (!given) {
-    isDeclined = true;
-    return refusal;
-  }
-  const response = await attempt(given);
-  if (response.status === 401) return logIn(attempt, response, true);
-  setToken(given);
-  onAccepted();
+async function send(method, path) {
+  const response = await request(method, path, credential);
+  if (response.status === 401) signedOut();
   return response;
+}
+
+/** Resolves to why the node should get no connections, or to null. Everybody may ask that. */
+export async function whyNotReady() {
+  const response = await request('GET', '/readyz', null);
+  return response.ok ? null : (await response.json()).error;
 }
 
 export const get = async (path) => read(await send('GET', path));
@@ -135,7 +121,7 @@ const isSeen = () => new Promise((resolve) => {
 });
 
 /**
- * Events as they come; connects again by itself. `EventSource` would send no token. A browser has six connections to a server, for all its
+ * Events as they come; connects again by itself. `EventSource` would send no credential. A browser has six connections to a server, for all its
  * tabs: one in the background gives its own back.
  */
 export async function listen({ onEvents, onState }) {
@@ -156,7 +142,6 @@ export async function listen({ onEvents, onState }) {
       else onState(error instanceof Refused ? 'refused' : 'lost');
     }
     document.removeEventListener('visibilitychange', leave);
-    await login?.catch(() => {});
     await new Promise((resolve) => setTimeout(resolve, Math.min(250 * 2 ** Math.min(failures, 4), 3000)));
   }
 }

@@ -2,15 +2,21 @@
 
 import * as api from './api.js';
 import { ageOf } from './clock.js';
-import { $, clientShown, clockTime, encoded, h, idOf, plural, shown, ticking, toast } from './dom.js';
+import { $, asked, clientShown, clockTime, encoded, h, idOf, plural, shown, ticking, toast } from './dom.js';
 import { holdsTable, isGroup, modeShown } from './holds.js';
 import { level } from './panels.js';
-import { lockUrl, navigate } from './route.js';
-import { EVENTS_SHOWN, timeline } from './timeline.js';
+import { patch } from './patch.js';
+import { lockUrl, writeView } from './route.js';
+import { commandsFor, isAnonymous, may } from './session.js';
+import { EventPages, timeline } from './timeline.js';
 
 const LEVELS = ['low', 'normal', 'high', 'critical'];
 const EVERY = 1000;
 const SOON = 150;
+/** So many more waiters are shown at a time, so that the timeline stays within reach. */
+const WAITERS_PER_STEP = 20;
+const NO_LOCK_HINT = 'Lockgate takes this key for data, so it does not show its value. If it is a lock without a timeout, such as one of redis-py, '
+  + 'add a [[lock_keys]] rule that matches it. Then it is listed, and can be released here.';
 
 export class Detail {
   constructor(onChanged) {
@@ -20,16 +26,10 @@ export class Detail {
     this.dialog.addEventListener('click', (event) => event.target === this.dialog && this.dialog.close());
   }
 
-  /** Shows the lock, and puts its URL in the address bar. */
-  visit(key, db) {
-    navigate(lockUrl(key, db));
-    this.open(key, db);
-  }
-
   open(key, db) {
-    this.key = key;
-    this.db = db;
-    this.parts = {
+    if (this.dialog.open && this.concerns({ key, db })) return;
+    Object.assign(this, { key, db, told: null, commands: [], pollers: new Set(), waitersShown: WAITERS_PER_STEP });
+    const parts = {
       outdated: h('p.banner', { hidden: !this.isOutdated }, 'Lockgate does not answer. This is the last known state.'),
       freeze: h('p.banner', { 'data-state': 'degraded', hidden: true }),
       failure: h('p.banner', { role: 'alert', hidden: true }),
@@ -37,21 +37,28 @@ export class Detail {
       holds: h('div', { id: 'holds' }),
       queue: h('div'),
       history: h('div', { id: 'history' }),
-      force: h('button.danger', { type: 'button', click: () => this.force() }, 'Force release …'),
+      force: h('button.danger', { type: 'button', disabled: true, hidden: true, click: () => this.force() }, 'Force release …'),
     };
+    this.parts = parts;
+    this.events = new EventPages((range) => api.get(api.lockPath(key, db, `/history?${range}`)), undefined, () => parts === this.parts && this.showHistory());
     this.dialog.replaceChildren(
       h('div.head', {}, h('h2', { id: 'detail-title' }, h('bdi', {}, shown(key))),
         h('button.quiet.close', { type: 'button', 'aria-label': 'Close', click: () => this.dialog.close() }, '✕')),
-      this.parts.outdated, this.parts.freeze, this.parts.facts, this.parts.holds,
-      h('h3', {}, 'Queue'), this.parts.queue,
-      h('div.acts', {}, h('a.permalink', { href: lockUrl(key, db) }, 'Link to this lock'), this.parts.force),
-      this.parts.failure,
-      h('h3', {}, 'Timeline'), this.parts.history);
-    this.parts.force.disabled = true;
+      parts.outdated, parts.freeze, parts.facts,
+      h('div.acts', {}, h('a.permalink', { href: lockUrl(key, db) }, 'Link to this lock'), parts.force),
+      parts.failure, parts.holds,
+      h('h3', {}, 'Queue'), parts.queue,
+      may('LOCK.HISTORY') ? h('h3', {}, 'Timeline') : '', parts.history);
     document.title = `${shown(key)} · Lockgate`;
     if (!this.dialog.open) this.dialog.showModal();
     clearInterval(this.timer);
     this.timer = setInterval(() => this.look(), EVERY);
+    commandsFor('key', key, db).then((commands) => {
+      if (parts !== this.parts) return;
+      this.commands = commands;
+      parts.force.hidden = !commands.includes('LOCK.FORCE');
+      if (this.told) this.show(this.told);
+    });
     this.look();
   }
 
@@ -61,7 +68,7 @@ export class Detail {
     clearInterval(this.timer);
     this.key = undefined;
     document.title = 'Lockgate';
-    navigate('/');
+    writeView({ lock: undefined }, true);
   }
 
   setOutdated(isOutdated) {
@@ -90,34 +97,33 @@ export class Detail {
     if (this.key === undefined || document.hidden || this.loading === this.parts) return;
     const { key, db, parts } = this;
     this.loading = parts;
-    const [lock, events] = await Promise.allSettled([api.get(api.lockPath(key, db)), api.get(api.lockPath(key, db, `/history?count=${EVENTS_SHOWN}`))]);
+    const [lock] = await Promise.allSettled([api.get(api.lockPath(key, db)), may('LOCK.HISTORY') && this.events.loadLatest()]);
     if (parts !== this.parts) return;
     this.loading = null;
     if (lock.reason) this.showUnknown(lock.reason);
     else this.show(lock.value);
-    this.showHistory(events, lock.value?.history_since);
+    if (may('LOCK.HISTORY')) this.showHistory();
   }
 
   showUnknown(error) {
-    this.parts.facts.replaceChildren(h('p.bad', {}, `The holder is unknown: ${shown(error.message)}`));
-    this.parts.holds.replaceChildren();
-    this.parts.queue.replaceChildren(h('p.empty', {}, 'Unknown.'));
+    this.told = null;
+    patch(this.parts.facts, isNoLock(error) ? h('p.whole', {}, NO_LOCK_HINT) : h('p.bad.whole', {}, `The holder is unknown: ${shown(error.message)}`));
+    patch(this.parts.holds);
+    patch(this.parts.queue, h('p.empty', {}, 'Unknown.'));
     this.parts.force.disabled = true;
   }
 
-  /** Replaces the timeline only if it has changed, so that text in it can be selected. */
-  showHistory({ value, reason }, since) {
-    const signature = JSON.stringify(value ?? reason.message);
-    if (signature === this.parts.shownHistory) return;
-    this.parts.shownHistory = signature;
-    this.parts.history.replaceChildren(reason ? h('p.bad', {}, `The history is unknown: ${shown(reason.message)}`) : timeline(value, since));
+  showHistory() {
+    const { error, events } = this.events;
+    patch(this.parts.history, !error || events.length ? timeline(this.events, this.told?.history_since)
+      : isNoLock(error) ? h('p.empty', {}, 'Unknown.') : h('p.bad', {}, `The history is unknown: ${shown(error.message)}`));
   }
 
   show(told) {
     this.told = told;
     this.parts.freeze.hidden = told.frozen_by === null;
-    this.parts.freeze.replaceChildren('Frozen by ', h('bdi', {}, shown(told.frozen_by)), ': ', h('bdi', {}, shown(told.frozen_reason)), '. Nobody gets this lock until it is thawed.');
-    this.parts.holds.replaceChildren(...(isGroup(told) ? holdsTable(told) : []));
+    patch(this.parts.freeze, 'Frozen by ', h('bdi', {}, shown(told.frozen_by)), ': ', h('bdi', {}, shown(told.frozen_reason)), '. Nobody gets this lock until it is thawed.');
+    patch(this.parts.holds, isGroup(told) ? holdsTable(told) : []);
     const facts = isGroup(told)
       ? [['Mode', modeShown(told)], ['Holders', String(told.holders)], ['Longest lease left', ticking(told.ttl)]]
       : told.held
@@ -131,7 +137,7 @@ export class Detail {
         ['Granted by', told.node ? shown(told.node) : '–'],
         ['Meta', told.meta ? h('bdi', {}, shown(told.meta)) : '–']]
       : [['Holder', 'none']];
-    this.parts.facts.replaceChildren(...facts.map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))));
+    patch(this.parts.facts, facts.map(([name, value]) => h('div', { 'data-at': name }, h('dt', {}, name), h('dd', {}, value))));
     this.parts.force.disabled = !told.held;
     this.showQueue(told.queue);
   }
@@ -140,32 +146,56 @@ export class Detail {
     const place = this.parts.queue;
     const waiters = queue.filter((waiter) => waiter.owner !== null);
     const silent = queue.filter((waiter) => waiter.owner === null);
-    if (!waiters.length && !silent.length) return void place.replaceChildren(h('p.empty', {}, 'No waiters.'));
-    if (!place.querySelector('table')) {
-      const titles = ['#', 'Owner and client', 'Waited', 'Times out in', 'Priority'].map((title) => h('th', { scope: 'col' }, title));
-      place.replaceChildren(h('table.queue', {}, h('thead', {}, h('tr', {}, titles)), h('tbody')), h('div'));
-    }
-    replaceRows(place.querySelector('tbody'), waiters.slice(0, 200).map((waiter, index) => h('tr', { 'data-waiter': JSON.stringify([waiter.owner, waiter.node, waiter.client]) },
+    if (!waiters.length && !silent.length) return void patch(place, h('p.empty', {}, 'No waiters.'));
+    const titles = ['#', 'Owner and client', 'Waited', 'Times out in', 'Priority'].map((title) => h('th', { scope: 'col' }, title));
+    const rows = waiters.slice(0, this.waitersShown).map((waiter, index) => h('tr', { 'data-at': JSON.stringify([waiter.owner, waiter.node]) },
       h('td.number', {}, String(index + 1)), h('th', { scope: 'row' }, h('bdi', {}, shown(waiter.owner)),
         h('span.client', {}, h('bdi', {}, clientShown(waiter)), waiter.node ? ` on ${shown(waiter.node)}` : '')),
       h('td', {}, ticking(waiter.waited)), h('td', {}, waiter.deadline === null ? '–' : ticking(waiter.deadline)),
-      h('td', {}, this.promoter(waiter)))));
-    place.lastChild.replaceChildren(
-      waiters.length > 200 ? h('p.faint', {}, `and ${waiters.length - 200} more`) : '',
-      ...silent.map((waiter) => h('p.bad', {}, `Node ${shown(waiter.node)} did not answer; its waiters are missing here.`)));
+      h('td', {}, h('div.controls', {}, this.controls(waiter)))));
+    const showMore = () => { this.waitersShown += 10 * WAITERS_PER_STEP; this.showQueue(queue); };
+    patch(place,
+      h('table.queue', {}, h('thead', {}, h('tr', {}, titles)), h('tbody', {}, rows)),
+      waiters.length > rows.length ? h('button.link.more', { type: 'button', click: showMore }, `Show more of the ${plural(waiters.length, 'waiter')}`) : null,
+      waiters.some((waiter) => this.isPoller(waiter)) ? h('p.faint', {}, 'A library that polls is served in order of arrival, and only its program can stop it.') : null,
+      silent.map((waiter) => h('p.bad', {}, `Node ${shown(waiter.node)} did not answer; its waiters are missing here.`)));
   }
 
-  promoter(waiter) {
-    if (typeof waiter.owner !== 'string') return level(waiter.priority);
-    return h('select', {
-      'aria-label': `Priority of ${shown(waiter.owner)}`, 'data-level': waiter.priority,
-      change: (event) => { const wanted = event.target.value; event.target.blur(); this.promote(waiter.owner, wanted); },
-    }, LEVELS.map((name) => h('option', { value: name, selected: name === waiter.priority }, name)));
+  /** A poller has a deadline only while its retry is delayed, so it is remembered. */
+  isPoller({ owner, deadline }) {
+    if (deadline === null) this.pollers.add(JSON.stringify(owner));
+    return this.pollers.has(JSON.stringify(owner));
+  }
+
+  controls(waiter) {
+    if (this.isPoller(waiter)) return h('span.faint', {}, 'polls');
+    const { owner, priority } = waiter;
+    const menu = () => h('select', {
+      'aria-label': `Priority of ${shown(owner)}`, 'data-level': priority,
+      change: (event) => { const wanted = event.target.value; event.target.blur(); this.promote(owner, wanted); },
+    }, LEVELS.map((name) => h('option', { value: name, selected: name === priority }, name)));
+    return [
+      this.commands.includes('LOCK.PROMOTE') ? menu() : level(priority),
+      this.commands.includes('LOCK.CANCEL') && h('button.link.cancel', { type: 'button', 'aria-label': `Cancel the wait of ${shown(owner)}`, click: () => this.cancel(owner) }, 'Cancel …'),
+    ];
+  }
+
+  async cancel(owner) {
+    const { key, db } = this;
+    const isCancelled = await asked({
+      title: 'Cancel this wait?',
+      says: h('p', {}, h('b', {}, h('bdi', {}, shown(owner))), ' leaves the queue of ', h('b', {}, h('bdi', {}, shown(key))), ' without the lock.'),
+      yes: 'Cancel the wait', no: 'Let it wait', danger: true, failure: 'The wait was not cancelled',
+      act: () => api.change('POST', api.lockPath(key, db, `/cancel?owner=${encoded(owner)}`)),
+    });
+    if (isCancelled) toast(`The wait of ${shown(owner)} was cancelled.`);
+    this.look();
+    this.onChanged();
   }
 
   async promote(owner, wanted) {
     try {
-      const { place } = await api.change('POST', api.lockPath(this.key, this.db, `/promote?owner=${encodeURIComponent(owner)}&level=${wanted}`));
+      const { place } = await api.change('POST', api.lockPath(this.key, this.db, `/promote?owner=${encoded(owner)}&level=${wanted}`));
       toast(`${shown(owner)} now has priority ${wanted}, position ${place}.`);
       this.showFailure();
     } catch (error) {
@@ -187,11 +217,11 @@ export class Detail {
       title: 'Force-release this lock?',
       says: [h('p', {}, h('b', {}, h('bdi', {}, shown(key))), ' will be taken from ', h('b', {}, h('bdi', {}, named(holds))), '. ', next),
       h('p.faint', {}, 'Its holder may still believe that it has the lock. Only fences protect what it writes.'),
-      h('label', {}, 'Your name, for the history', name)],
+      isAnonymous() ? h('label', {}, 'Your name, for the history', name) : null],
       yes: 'Force release', danger: true,
     });
-    if (sure === null) return;
-    api.setOperator(name.value.trim());
+    if (!sure) return;
+    api.setOperator(isAnonymous() ? name.value.trim() : '');
     try {
       const ended = [];
       for (const hold of holds) if (await endHold(key, db, hold)) ended.push(hold);
@@ -206,16 +236,7 @@ export class Detail {
   }
 }
 
-/** A menu closes if it is moved, so the row that has the focus stays, and the others are put around it. */
-function replaceRows(body, rows) {
-  const kept = body.querySelector('tr:focus-within');
-  const at = rows.findIndex((row) => row.dataset.waiter === kept?.dataset.waiter);
-  if (at < 0) return void body.replaceChildren(...rows);
-  [...body.children].filter((row) => row !== kept).forEach((row) => row.remove());
-  [...rows[at].children].slice(0, -1).forEach((cell, column) => kept.children[column].replaceWith(cell));
-  kept.before(...rows.slice(0, at));
-  kept.after(...rows.slice(at + 1));
-}
+const isNoLock = (error) => error.message.includes('is not a lock');
 
 /** Resolves to whether the hold still existed. The server decides that, because the lock can change hands while the user is asked. */
 async function endHold(key, db, { owner, fence }) {
@@ -226,36 +247,4 @@ async function endHold(key, db, { owner, fence }) {
     if (error.status === 404) return false;
     throw error;
   }
-}
-
-/** A question in a box of its own; resolves to what was entered (or to an empty text), to null where it was called off. */
-export function asked({ title, says, yes, danger, secret }) {
-  const dialog = $('ask');
-  const input = secret ? h('input', { type: 'password', 'aria-label': secret, autocomplete: 'off', required: true }) : null;
-  return new Promise((resolve) => {
-    let answer = null;
-    const form = h('form', { submit: (event) => { event.preventDefault(); answer = input?.value ?? ''; dialog.close(); } },
-      h('h2', { id: 'ask-title' }, title), says, input,
-      h('div.acts', {}, h('button.quiet', { type: 'button', click: () => dialog.close() }, 'Cancel'),
-        h(danger ? 'button.danger' : 'button.primary', { type: 'submit' }, yes)));
-    dialog.replaceChildren(form);
-    dialog.addEventListener('close', () => { dialog.replaceChildren(); resolve(answer); }, { once: true });
-    dialog.showModal();
-    (input ?? form.querySelector('button')).focus();
-  });
-}
-
-/** `refusal` is the server's reason for asking. It tells which credential this node takes. */
-export function askToken(refusal = '', wasWrong = false) {
-  const name = refusal.includes("upstream's password") ? 'Redis password' : 'Admin token';
-  const wanted = name === 'Admin token' ? 'the configured admin_token' : 'the password with which Lockgate logs in to Redis';
-  const hasNone = refusal.includes('restart Lockgate');
-  return asked({
-    title: name,
-    says: [
-      h('p', {}, hasNone ? 'Clients must log in, but this node has no admin_token. Set one, and restart it.' : `Enter ${wanted}. It is stored in this tab only.`),
-      wasWrong ? h('p.bad', { role: 'alert' }, 'That was wrong. Try again.') : null,
-    ],
-    yes: 'Use it', secret: name,
-  });
 }

@@ -1,6 +1,7 @@
 // Small helpers for the page. Text that comes from outside becomes text nodes only, never markup.
 
 import { nodeNow } from './clock.js';
+import { listen } from './patch.js';
 
 export const $ = (id) => document.getElementById(id);
 
@@ -10,7 +11,7 @@ export function h(kind, attributes = {}, ...children) {
   const element = document.createElement(name);
   if (classes.length) element.className = classes.join(' ');
   for (const [key, value] of Object.entries(attributes)) {
-    if (typeof value === 'function') element.addEventListener(key, value);
+    if (typeof value === 'function') listen(element, key, value);
     else if (value === true) element.setAttribute(key, '');
     else if (value !== undefined && value !== null && value !== false) element.setAttribute(key, value);
   }
@@ -86,6 +87,12 @@ export function clockTime(unixMs) {
   return day + date.toTimeString().slice(0, 8);
 }
 
+/** The zone of all times on the page, such as `Europe/Berlin, GMT+1`. */
+export function timeZone() {
+  const format = new Intl.DateTimeFormat('en', { timeZoneName: 'shortOffset' });
+  return `${format.resolvedOptions().timeZone}, ${format.formatToParts().find(({ type }) => type === 'timeZoneName').value}`;
+}
+
 /** The connection behind a holder or a waiter, such as `billing (app@10.0.0.7:51234)`. The user `default` identifies nobody. */
 export function clientShown({ client, client_name: name, user, client_gone: goneMs }) {
   const origin = [user === 'default' ? '' : user, client].filter(Boolean).map(shown).join('@');
@@ -112,4 +119,37 @@ export function toast(text, kind = '') {
   $('toasts').hidePopover();
   $('toasts').showPopover();
   setTimeout(() => note.remove(), 6000);
+}
+
+/**
+ * A question in a box of its own. Resolves to whether it was confirmed. With `act`, the box stays until that has succeeded, and shows its
+ * error after `failure`.
+ */
+export function asked({ title, says, yes, no = 'Cancel', danger, act, failure, isRequired }) {
+  const dialog = $('ask');
+  const problem = h('p.bad', { role: 'alert', hidden: true });
+  const confirm = h(danger ? 'button.danger' : 'button.primary', { type: 'submit' }, yes);
+  return new Promise((resolve) => {
+    let isConfirmed = false;
+    const submit = async (event) => {
+      event.preventDefault();
+      confirm.disabled = true;
+      try {
+        await act?.();
+        isConfirmed = true;
+        if (form.isConnected) dialog.close();
+      } catch (error) {
+        problem.hidden = false;
+        problem.textContent = [failure, shown(error.message)].filter(Boolean).join(': ');
+        if (!form.isConnected) toast(problem.textContent, 'bad');
+      }
+      confirm.disabled = false;
+    };
+    const form = h('form', { submit }, h('h2', { id: 'ask-title' }, title), says, problem,
+      h('div.acts', {}, isRequired ? null : h('button.quiet', { type: 'button', click: () => dialog.close() }, no), confirm));
+    dialog.replaceChildren(form);
+    dialog.addEventListener('close', () => { dialog.replaceChildren(); resolve(isConfirmed); }, { once: true });
+    dialog.showModal();
+    (form.querySelector('input[required]') ? form.querySelector('input') : form.querySelector('button')).focus();
+  });
 }

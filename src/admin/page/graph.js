@@ -2,6 +2,7 @@
 
 import { h, idOf, plural, shown, svg, ticking } from './dom.js';
 import { distinctLabels } from './names.js';
+import { patch } from './patch.js';
 
 /** Waits that are drawn, the longest first; all of them stand in the list below, up to LISTED_MAX. */
 const DRAWN_MAX = 40;
@@ -91,7 +92,7 @@ function rows(nodes) {
 const EMPTY_NOTE = 'Nothing to draw. The graph leaves out clients that retry, and is empty if deadlock detection is off.';
 
 export function draw(place, edges) {
-  if (!edges.length) return void place.replaceChildren(h('p.empty', {}, EMPTY_NOTE));
+  if (!edges.length) return void patch(place, h('p.empty', {}, EMPTY_NOTE));
   const { nodes, links, columns: across, rows: down } = layout(edges.slice(0, DRAWN_MAX));
   const width = across * BOX.width + (across - 1) * BOX.gapX + 60;
   const height = down * (BOX.height + BOX.gapY) + 16;
@@ -123,14 +124,14 @@ export function draw(place, edges) {
       svg('title', {}, node.text)));
   }
   drawing.append(...names);
-  place.replaceChildren(h('div.drawing', {}, drawing), listOf(place, edges));
+  patch(place, h('div.drawing', {}, drawing), listOf(place, edges));
 }
 
 function listOf(place, edges) {
   const listed = edges.slice(0, LISTED_MAX);
   return h('details', { open: place.querySelector('details')?.open },
     h('summary', {}, listed.length < edges.length ? `As a list (the longest ${LISTED_MAX} of ${edges.length})` : 'As a list'),
-    h('ul.plain', {}, listed.map((edge) => h('li', {},
+    h('ul.plain', {}, listed.map((edge) => h('li', { 'data-at': JSON.stringify([edge.waiter, edge.resource]) },
       h('bdi', {}, shown(edge.waiter)), ' waits for ', h('b', {}, h('bdi', {}, shown(edge.resource))), ', held by ',
       h('bdi', {}, shown(edge.holder)), h('span.faint', {}, ` · ${ticking(edge.waited)}`)))));
 }

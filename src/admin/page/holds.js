@@ -1,7 +1,7 @@
 // The holders of a shared or counted lock.
 
 import { ageOf } from './clock.js';
-import { clientShown, h, plural, shown, ticking } from './dom.js';
+import { clientShown, h, idOf, plural, shown, ticking } from './dom.js';
 
 const HOLDS_SHOWN = 200;
 
@@ -11,7 +11,7 @@ export const modeShown = (lock) => (lock.limit ? `${lock.permits} of ${plural(lo
 
 export function holdsTable({ holds, limit }) {
   const titles = ['Owner and client', 'Held for', 'Lease left', limit ? 'Permits' : 'Fence'];
-  const row = (hold) => h('tr', {},
+  const row = (hold) => h('tr', { 'data-at': idOf(hold.owner) },
     h('th', { scope: 'row' }, h('bdi', {}, shown(hold.owner)),
       h('span.client', {}, h('bdi', {}, [clientShown(hold), shown(hold.meta)].filter(Boolean).join(' · ')))),
     h('td', {}, ticking(ageOf(hold.acquired_at))), h('td', {}, ticking(hold.ttl)), h('td', {}, String(limit ? hold.permits : hold.fence)));

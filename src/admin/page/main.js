@@ -3,15 +3,16 @@
 import * as api from './api.js';
 import { Charts } from './charts.js';
 import { ageOf, nodeNow, setNodeTime } from './clock.js';
-import { Detail, askToken } from './detail.js';
-import { $, idOf, plural, say, shown, toast } from './dom.js';
+import { Detail } from './detail.js';
+import { $, plural, say, shown, timeZone, toast } from './dom.js';
 import { askToFreeze, showFreezes } from './freezes.js';
 import { draw as drawGraph } from './graph.js';
 import { HistorySearch } from './history.js';
-import { Locks } from './model.js';
+import { Locks, ORDERS } from './model.js';
 import * as panels from './panels.js';
 import { Profile } from './profile.js';
-import { lockInQuery } from './route.js';
+import { readView, writeView } from './route.js';
+import { areRightsKnown, enter, loadSession, may } from './session.js';
 import { Table } from './table.js';
 import { longestWaiting, showTiles } from './tiles.js';
 
@@ -25,14 +26,18 @@ const OVERDUE_MAX = 20;
 /** After so long without an answer, the page says that it is not current. */
 const SILENCE_MAX = 5000;
 
-const state = { db: Number($('db').value), locks: new Locks(), view: { search: '', owner: '', which: 'all', sort: 'waiters', down: true }, nodes: null, scan: false, gaps: [], stream: 'again' };
+const state = { db: readView().db, locks: new Locks(), nodes: null, scan: false, gaps: [], stream: 'again' };
 const charts = new Charts();
 const detail = new Detail(() => looksSoon());
-const profile = new Profile((key, db) => detail.visit(key, db));
-const historySearch = new HistorySearch(() => state.db, (key, db) => detail.visit(key, db));
+const visit = (key, db) => changeView({ lock: key, db }, true);
+const profile = new Profile(visit);
+const historySearch = new HistorySearch(() => state.db, visit);
 const table = new Table({
-  onOpen: (lock) => detail.visit(lock.key, state.db),
-  onSort: (by) => { Object.assign(state.view, { sort: by, down: state.view.sort === by ? !state.view.down : !['key', 'owner', 'node'].includes(by) }); show(); },
+  onOpen: (lock) => visit(lock.key, state.db),
+  onSort: (by) => {
+    const isDown = state.view.sort === by ? !state.view.down : !['key', 'owner', 'node'].includes(by);
+    changeView({ sort: `${isDown ? '-' : ''}${by}` });
+  },
 });
 
 // ---- The list.
@@ -48,11 +53,12 @@ function show() {
     const found = locks.view(view);
     table.sorted(view.sort, view.down);
     table.show(found, state.outage || state.lookError ? 'unknown' : state.queues?.silent_nodes.length ? 'partial' : 'complete');
-    const all = locks.byId.size;
+    const all = locks.rows().length;
     say($('locks-count'), state.listError ? 'unknown' : found.length === all ? plural(all, 'lock') : `${found.length.toLocaleString('en')} of ${plural(all, 'lock')}`);
     $('empty').hidden = found.length > 0;
-    $('to-history').hidden = found.length > 0 || !view.search;
-    const none = all || view.search ? 'No held lock matches.' : state.gaps.length ? 'No lock is known.' : 'No locks are held. Try: lockgate exec demo -- sleep 60';
+    $('to-history').hidden = found.length > 0 || !(view.search || view.owner) || !may('LOCK.HISTORY');
+    const none = view.search ? "No held lock matches. A library's lock without a timeout is listed once a [[lock_keys]] rule matches it."
+      : all ? 'No held lock matches.' : state.gaps.length ? 'No lock is known.' : 'No locks are held. Try: lockgate exec demo -- sleep 60';
     if (!found.length) say($('empty'), state.listError ? '' : state.isListed ? none : 'Loading …');
     const problem = state.outage === 'lockgate' ? 'Lockgate does not answer' : state.listError;
     $('stale').hidden = !problem && !state.gaps.length;
@@ -155,36 +161,53 @@ async function loadStats() {
   return stats;
 }
 
+/** A Redis user's permission for these cannot be checked during an outage. */
+const loadWaits = (command, path) => (may(command) ? api.get(`${path}?db=${state.db}`).catch((error) => (state.outage ? [] : Promise.reject(error))) : []);
+
 async function loadFigures() {
   showFreezes(state.db, looksSoon).catch(() => {});
   const [stats, queues, edges, cycles] = await Promise.all([
-    loadStats(), api.get(`/api/queue-status?show=${state.outage ? 0 : QUEUES_SHOWN}`), api.get('/api/graph'), api.get('/api/deadlocks'),
+    may('LOCK.STATS') ? loadStats() : null,
+    api.get(`/api/queue-status?show=${state.outage ? 0 : QUEUES_SHOWN}`),
+    loadWaits('LOCK.GRAPH', '/api/graph'),
+    loadWaits('LOCK.DEADLOCKS', '/api/deadlocks'),
   ]);
   const [graph, deadlocks] = [edges.filter((edge) => edge.waited !== null), cycles.filter((cycle) => cycle.when !== null)];
-  Object.assign(state, { stats, queues, graph, deadlocks });
+  Object.assign(state, { stats, queues, graph, deadlocks, nodesWithoutDeadlocks: cycles[0]?.missing_nodes ?? [] });
   if (!state.outage) state.locks.waited(queues.queues, state.db);
-  panels.queues(queues, Boolean(state.outage), (queue) => detail.visit(queue.key, queue.db), ({ key, db }) => (db === state.db ? state.locks.byId.get(idOf(key)) : undefined));
+  panels.queues(queues, Boolean(state.outage), (queue) => visit(queue.key, queue.db), ({ key, db }) => (db === state.db ? state.locks.find(key) : undefined));
   say($('graph-count'), state.outage ? 'this node only' : graph.length ? plural(graph.length, 'wait') : '');
   drawGraph($('graph-drawn'), graph);
-  panels.deadlocks(deadlocks, Boolean(state.outage));
+  panels.deadlocks(deadlocks, state.nodesWithoutDeadlocks, Boolean(state.outage));
 }
 
 async function looksAtRest() {
-  profile.load(state.db);
-  const [nodes, latency] = await Promise.all([api.get('/api/cluster/nodes'), api.get('/api/latency')]);
+  if (!areRightsKnown()) await loadSession(state.db);
+  if (may('LOCK.PROFILE')) profile.load(state.db, state.view.by);
+  const [nodes, latency] = await Promise.all([may('LOCK.NODES') ? api.get('/api/cluster/nodes') : null, may('LOCK.STATS') ? api.get('/api/latency') : null]);
   state.nodes = nodes;
-  panels.nodes(nodes, state.stats?.lost_nodes ?? []);
+  if (nodes) panels.nodes(nodes, state.stats?.lost_nodes ?? []);
   const { wait_ms: wait, hold_ms: hold, hand_over_ms: handOver } = state.stats ?? {};
-  charts.show(latency, { wait, hold, hand_over: handOver });
+  if (latency) charts.show(latency, { wait, hold, hand_over: handOver });
+}
+
+/** Shows the health, or as much of it as the user may see. Resolves to whether the upstream is unreachable. */
+async function loadHealth() {
+  if (!may('LOCK.HEALTH')) {
+    const problem = await api.whyNotReady();
+    panels.readiness(problem);
+    return problem !== null && Boolean(state.listError);
+  }
+  const health = await api.get('/api/health/detailed');
+  panels.health(health);
+  return health.status === 'down' && health.upstreams.some(({ unreachable_ms: ms }) => typeof ms === 'number');
 }
 
 async function looksAtHealth() {
   try {
-    const health = await api.get('/api/health/detailed');
+    const isOutage = await loadHealth();
     if (state.outage === 'lockgate') state.listNow?.();
-    const isOutage = health.status === 'down' && health.upstreams.some(({ unreachable_ms: ms }) => typeof ms === 'number');
     Object.assign(state, { outage: isOutage ? 'upstream' : null, lostAt: null });
-    panels.health(health);
   } catch (error) {
     if (error instanceof api.Refused) panels.healthRefused(error.message);
     else isUnreachable();
@@ -224,7 +247,6 @@ function looksSoon() {
 /** Each second: what ticks is drawn, and grants are counted. */
 function passes() {
   if (document.hidden) return;
-  if ($('ask').querySelector('[type=password]')) api.excuseSilence();
   if (api.silence() > SILENCE_MAX) isUnreachable();
   table.draw();
   lookAtOverdue();
@@ -271,7 +293,7 @@ function heard(events) {
       happensBesideLocks(event);
       continue;
     }
-    if (event.event === 'deadlock') toast(`Deadlock: ${shown(event.cycle)}`, 'bad');
+    if (event.event === 'deadlock') toast(`Deadlock: ${shown(event.cycle ?? event.key)}`, 'bad');
     if (event.db === state.db) hasChanged = state.locks.happens(event, now) || hasChanged;
     if (detail.concerns(event)) detail.lookSoon();
   }
@@ -296,55 +318,64 @@ function isLive(how) {
 
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/** Shows the lock that the URL names, or none. */
-function followUrl() {
-  const lock = lockInQuery(location.search, state.db);
-  if (lock) detail.open(lock.key, lock.db);
-  else $('detail').close();
+function changeView(changes, isStep) {
+  writeView(changes, isStep);
+  followUrl();
 }
 
-/** Loads what was refused without the token. */
-function tokenSet() {
-  say($('token'), 'Token set');
+/** Presses the button of `group` that has the `wanted` value, or else its first. Returns that button's value. */
+function pressChip(group, wanted) {
+  const chips = [...document.querySelectorAll(`[data-${group}]`)];
+  const pressed = chips.find((chip) => chip.dataset[group] === wanted) ?? chips[0];
+  chips.forEach((chip) => chip.setAttribute('aria-pressed', chip === pressed));
+  return pressed.dataset[group];
+}
+
+/** Shows what the URL names. Every control changes the view through it, so a reload or a link gives the same. */
+function followUrl() {
+  const url = readView();
+  const before = state.view;
+  const sort = url.sort.replace(/^-/, '');
+  state.view = {
+    search: url.search, owner: url.owner, which: pressChip('which', url.which), by: pressChip('by', url.by),
+    sort: Object.hasOwn(ORDERS, sort) ? sort : 'waiters', down: url.sort.startsWith('-'),
+  };
+  for (const name of ['search', 'owner', 'db']) if ($(name).value.trim() !== String(url[name])) $(name).value = url[name];
+  if (['search', 'owner', 'which'].some((name) => state.view[name] !== before?.[name])) $('scroll').scrollTop = 0;
+  if (url.db !== state.db) selectDb(url.db);
+  else if (before && state.view.by !== before.by) profile.load(state.db, state.view.by);
+  if (Boolean(url.scan) !== state.scan) {
+    state.scan = !state.scan;
+    $('scan').setAttribute('aria-pressed', state.scan);
+    state.listNow?.();
+  }
+  historySearch.follow(url);
+  if (url.lock === undefined) $('detail').close();
+  else detail.open(url.lock, url.db);
+  show();
+}
+
+async function selectDb(db) {
+  Object.assign(state, { db, locks: new Locks(), isListed: false });
   state.listNow?.();
+  await loadSession(db).catch(() => {});
   looksSoon();
   looksAtRest().catch(() => {});
 }
 
 function wire() {
   window.addEventListener('popstate', followUrl);
-  for (const name of ['search', 'owner']) {
-    $(name).addEventListener('input', (event) => { state.view[name] = event.target.value.trim(); $('scroll').scrollTop = 0; show(); });
-  }
+  for (const name of ['search', 'owner']) $(name).addEventListener('input', (event) => changeView({ [name]: event.target.value.trim() }));
   $('search').addEventListener('keydown', (event) => { if (event.key === 'ArrowDown') { event.preventDefault(); $('scroll').focus(); table.choose(0); } });
-  $('db').addEventListener('change', (event) => {
-    state.db = Math.max(0, Number.parseInt(event.target.value, 10) || 0);
-    state.locks = new Locks();
-    state.isListed = false;
-    profile.load(state.db);
-    historySearch.clear();
-    state.listNow?.();
-    show();
-    looksSoon();
-  });
-  $('scan').addEventListener('click', () => {
-    state.scan = !state.scan;
-    $('scan').setAttribute('aria-pressed', state.scan);
-    state.listNow?.();
-  });
+  $('db').addEventListener('change', (event) => changeView({ db: Math.max(0, Number.parseInt(event.target.value, 10) || 0) }));
+  $('scan').addEventListener('click', () => changeView({ scan: state.scan ? '' : '1' }));
   $('t-wait').addEventListener('click', () => {
     const queue = longestWaiting(state.queues);
-    if (queue) detail.visit(queue.key, queue.db);
+    if (queue) visit(queue.key, queue.db);
   });
-  $('to-history').addEventListener('click', () => historySearch.searchKeys(state.view.search));
-  const chips = [...document.querySelectorAll('[data-which]')];
-  for (const chip of chips) {
-    chip.addEventListener('click', () => {
-      state.view.which = chip.dataset.which;
-      chips.forEach((other) => other.setAttribute('aria-pressed', other === chip));
-      $('scroll').scrollTop = 0;
-      show();
-    });
+  $('to-history').addEventListener('click', () => historySearch.searchLikeList(state.view));
+  for (const group of ['which', 'by']) {
+    for (const chip of document.querySelectorAll(`[data-${group}]`)) chip.addEventListener('click', () => changeView({ [group]: chip.dataset[group] }));
   }
   document.addEventListener('keydown', (event) => {
     if (event.key === '/' && !/^(INPUT|SELECT|TEXTAREA)$/.test(event.target.tagName) && !document.querySelector('dialog[open]')) {
@@ -361,21 +392,13 @@ function wire() {
   });
   matchMedia('(prefers-color-scheme: dark)').addEventListener('change', () => charts.redraw());
   $('freeze').addEventListener('click', () => askToFreeze(state.db, looksSoon));
-  $('token').addEventListener('click', async () => {
-    const given = await askToken();
-    if (!given) return;
-    api.setToken(given);
-    tokenSet();
-  });
-  if (api.token()) say($('token'), 'Token set');
   document.addEventListener('visibilitychange', () => { if (!document.hidden) { api.excuseSilence(); state.listNow?.(); looksSoon(); } });
 }
 
+say($('zone'), `All times are local: ${timeZone()}.`);
+await enter(state.db);
+api.excuseSilence();
 wire();
-api.onTokenNeeded((refusal, wasWrong) => {
-  say($('token'), 'Admin token');
-  return askToken(refusal, wasWrong);
-}, tokenSet);
 followUrl();
 api.listen({ onEvents: heard, onState: isLive });
 listAgainAndAgain();

@@ -9,6 +9,8 @@ export class Locks {
     this.listing = 0;
     /** Waiter counts by key. They outlast a hand-over, so that a busy lock keeps its row. */
     this.waiting = new Map();
+    /** Rows for the keys that are frozen and have waiters. One is shown while its key has no holder. */
+    this.frozenQueues = new Map();
     /** When something last happened to a key: an answer that was asked for before is older. */
     this.touched = new Map();
   }
@@ -46,6 +48,7 @@ export class Locks {
       text: known?.text ?? shown(told.key),
       owner: told.owner,
       ownerText: shown(told.owner ?? told.owners?.[0]),
+      otherOwnerTexts: (told.owners ?? []).slice(1).map(shown),
       otherOwners: Math.max(0, (told.holders ?? 1) - 1),
       isGroup: isGroup(told),
       clientText: isGroup(told) ? modeShown(told) : clientShown(told),
@@ -100,7 +103,15 @@ export class Locks {
   waited(queues, db) {
     this.waiting = new Map(queues.filter((queue) => queue.db === db).map((queue) => [idOf(queue.key), queue.waiters]));
     for (const lock of this.byId.values()) lock.waiters = this.waiting.get(lock.id) ?? 0;
+    this.frozenQueues = new Map(queues.filter((queue) => queue.db === db && queue.frozen).map(({ key, waiters }) => [idOf(key), {
+      id: idOf(key), key, text: shown(key), isFree: true, isFrozen: true, waiters, ownerText: '', otherOwnerTexts: [], clientText: '', until: 0,
+    }]));
   }
+
+  find(key) { return this.byId.get(idOf(key)) ?? this.frozenQueues.get(idOf(key)); }
+
+  /** The held locks, and the free ones for which a freeze keeps calls waiting. */
+  rows() { return [...this.byId.values(), ...this.frozenQueues.values().filter(({ id }) => !this.byId.has(id))]; }
 
   /** Those whose lease should be over by now: they were lengthened, or are gone. */
   overdue(now) { return [...this.byId.values()].filter((lock) => lock.until < now - 250); }
@@ -121,10 +132,10 @@ export class Locks {
     const fits = matcher(search);
     const ofOwner = matcher(owner);
     const found = [];
-    for (const lock of this.byId.values()) {
+    for (const lock of this.rows()) {
       if (which === 'waited' && !lock.waiters) continue;
       if (which === 'endless' && lock.until !== Infinity) continue;
-      if (fits(lock.text) && (ofOwner(lock.ownerText) || ofOwner(lock.clientText))) found.push(lock);
+      if (fits(lock.text) && (ofOwner(lock.ownerText) || ofOwner(lock.clientText) || lock.otherOwnerTexts.some(ofOwner))) found.push(lock);
     }
     const by = ORDERS[sort]();
     const sign = down ? -1 : 1;
@@ -135,7 +146,7 @@ export class Locks {
 const compare = (a, b) => (a < b ? -1 : a > b ? 1 : 0);
 const LEVELS = { low: 0, normal: 1, high: 2, critical: 3 };
 
-const ORDERS = {
+export const ORDERS = {
   key: () => (a, b) => compare(a.text, b.text),
   owner: () => (a, b) => compare(a.ownerText, b.ownerText),
   since: () => (a, b) => compare(b.since ?? Infinity, a.since ?? Infinity),

@@ -3,23 +3,21 @@
 import { compact } from './charts.js';
 import { ageOf, nodeNow } from './clock.js';
 import { $, bytes, clockTime, h, plural, say, shown, ticking, time } from './dom.js';
+import { patch } from './patch.js';
 import { describeQueues } from './tiles.js';
 
 /** So many of those who are next are told with a queue. */
 const NEXT_MAX = 6;
 
-/** Replaces what a place shows, unless somebody is at a button of it or it would be the same. */
+/** Brings a place up to date, unless it would be the same. */
 export function put(place, signature, make) {
   const text = JSON.stringify(signature);
   if (place.dataset.shown === text) return;
-  const at = place.contains(document.activeElement) ? document.activeElement.dataset.at : undefined;
   place.dataset.shown = text;
-  place.replaceChildren(...[make()].flat());
-  if (at) [...place.querySelectorAll('[data-at]')].find((element) => element.dataset.at === at)?.focus();
+  patch(place, make());
 }
 
 export function header({ stats, nodes }) {
-  say($('node'), shown(stats.node));
   mode(stats);
   say($('nodes-count'), nodes ? plural(nodes.length, 'node') + (stats.lost_nodes.length ? `, ${stats.lost_nodes.length} lost` : '') : '');
   $('grid').classList.toggle('of-one-node', nodes?.length === 1 && !stats.lost_nodes.length);
@@ -39,12 +37,12 @@ export function queues(told, isDown, onOpen, holderOf) {
   const shownQueues = told.queues.filter((queue) => queue.next?.length).sort((a, b) => b.longest_wait - a.longest_wait);
   const none = isDown || told.silent_nodes.length || told.queues.some((queue) => !queue.next) ? 'The waiters cannot be listed right now.' : 'No lock has waiters.';
   say($('queues-count'), told.queues.length && !isDown ? `${plural(told.queue_depth, 'waiter')} ${describeQueues(told)}` : '');
-  // A button that is replaced under a finger gets no click.
+  // A button that moves away under a finger gets no click.
   if ($('queue-list').querySelector('button:active')) return;
   put($('queue-list'), [none, shownQueues.map(({ key, db, waiters, next, longest_wait: longest }) => [key, db, waiters, Math.floor(longest / 1000), holderOf({ key, db })?.isFrozen, next.map((w) => [w.owner, w.priority, Math.floor(w.waited / 1000)]), holderOf({ key, db })?.ownerText])], () => {
     if (!shownQueues.length) return h('p.empty', {}, none);
-    return h('ul.queues', {}, shownQueues.map((queue) => h('li', {},
-      h('button.link', { type: 'button', 'data-at': `q${queue.db}${shown(queue.key)}`, click: () => onOpen(queue) },
+    return h('ul.queues', {}, shownQueues.map((queue) => h('li', { 'data-at': `${queue.db} ${shown(queue.key)}` },
+      h('button.link', { type: 'button', click: () => onOpen(queue) },
         h('bdi', {}, shown(queue.key)), queue.db ? h('span.faint', {}, ` db ${queue.db}`) : null),
       h('span.count', { title: 'waiters, and the longest wait' }, `${waitersOf(queue).toLocaleString('en')} · ${ticking(queue.longest_wait ?? 0)}`),
       heldBy(holderOf(queue)),
@@ -53,14 +51,14 @@ export function queues(told, isDown, onOpen, holderOf) {
   });
 }
 
-const heldBy = (lock) => (lock ? h('p.held-by', {}, 'held by ', h('bdi', {}, lock.ownerText), lock.since ? ` for ${ticking(ageOf(lock.since))}` : '', lock.isFrozen ? ' · frozen' : '') : null);
+const heldBy = (lock) => (lock?.isFree ? h('p.held-by', {}, 'free · frozen') : lock ? h('p.held-by', {}, 'held by ', h('bdi', {}, lock.ownerText), lock.since ? ` for ${ticking(ageOf(lock.since))}` : '', lock.isFrozen ? ' · frozen' : '') : null);
 
 /** A short list is newer than the count. */
 const waitersOf = ({ waiters, next }) => (next.length < NEXT_MAX ? next.length : waiters);
 
 export const level = (priority) => h('span.level', { 'data-level': priority }, priority);
 
-const waiterShown = (waiter) => h('li', {},
+const waiterShown = (waiter) => h('li', { 'data-at': shown(waiter.owner) },
   level(waiter.priority), h('bdi', {}, shown(waiter.owner)), h('span.faint', {}, ticking(waiter.waited)));
 
 /** Owners and keys in turn; where a name has an arrow in it, as it stands. */
@@ -73,15 +71,17 @@ export function cycleShown(cycle, victim) {
   ]));
 }
 
-export function deadlocks(found, isDown) {
+/** `missing` has the nodes whose deadlocks are not among those that were `found`. */
+export function deadlocks(found, missing, isDown) {
   say($('deadlocks-count'), isDown ? 'this node only' : found.length ? plural(found.length, 'found', 'found') : '');
-  put($('deadlock-list'), [isDown, found.slice(0, 20)], () => {
-    if (!found.length) return h('p.empty', {}, isDown ? 'None on this node.' : 'None so far.');
-    return h('ul.plain.deadlocks', {}, found.slice(0, 20).map((one) => h('li', {},
-      h('p.when', {}, h('time', { datetime: new Date(one.when).toISOString() }, new Date(one.when).toLocaleString()),
+  put($('deadlock-list'), [isDown, missing, found.slice(0, 20)], () => [
+    missing.length ? h('p.stale', {}, `The deadlocks of ${missing.map(shown).join(', ')} are missing.`) : null,
+    !found.length ? h('p.empty', {}, isDown ? 'None on this node.' : missing.length ? 'None on the other nodes.' : 'None so far.')
+      : h('ul.plain.deadlocks', {}, found.slice(0, 20).map((one) => h('li', { 'data-at': String(one.when) },
+      h('p.when', {}, h('time', { datetime: new Date(one.when).toISOString() }, clockTime(one.when)),
         h('span.faint', {}, ' · victim: '), h('b', {}, h('bdi', {}, shown(one.victim))), h('span.faint', {}, ` (${String(one.policy).replace(/_/g, ' ')})`)),
-      cycleShown(shown(one.cycle), shown(one.victim)))));
-  });
+      cycleShown(shown(one.cycle), shown(one.victim))))),
+  ]);
 }
 
 export function nodes(told, lost) {
@@ -93,7 +93,7 @@ export function nodes(told, lost) {
         node.is_self ? h('span.badge.plain', {}, 'this node') : null,
         node.last_seen > 2000 ? h('span.badge.bad', {}, `silent for ${ticking(node.last_seen)}`) : null),
       h('td', {}, shown(node.address)), h('td', {}, shown(node.version)), h('td.number', {}, node.waiters.toLocaleString('en')),
-      h('td.number', {}, node.locks.toLocaleString('en')), h('td', { title: new Date(node.started_at).toLocaleString() }, ticking(ageOf(node.started_at))))),
+      h('td.number', {}, node.locks.toLocaleString('en')), h('td', { title: clockTime(node.started_at) }, ticking(ageOf(node.started_at))))),
     lost.map((node) => h('tr', {},
       h('th', { scope: 'row' }, h('bdi', {}, shown(node.id)), h('span.badge.bad', {}, 'lost')),
       h('td.faint', { colspan: 5 }, `missed its heartbeats at ${clockTime(node.lost_at)}`)))))));
@@ -123,6 +123,13 @@ export function health(told, lostAt) {
     masters(told.upstreams),
     h('dl', {}, figures.map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value)))),
   ]);
+}
+
+/** For a user who may not see the health: why the node is not ready, or null. */
+export function readiness(problem) {
+  $('banner').hidden = problem === null;
+  $('banner').dataset.state = 'down';
+  if (problem !== null) say($('banner'), `Lockgate is not ready: ${shown(problem)}.`);
 }
 
 /** The node answers, but does not tell its health. */

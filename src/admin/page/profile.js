@@ -22,17 +22,11 @@ export class Profile {
     this.onOpen = onOpen;
     this.order = 'waited';
     this.expanded = new Set();
-    const chips = [...document.querySelectorAll('[data-by]')];
-    for (const chip of chips) {
-      chip.addEventListener('click', () => {
-        this.order = chip.dataset.by;
-        chips.forEach((other) => other.setAttribute('aria-pressed', other === chip));
-        this.load(this.db);
-      });
-    }
   }
 
-  async load(db) {
+  /** `order` is the figure that the families are ranked by. */
+  async load(db, order) {
+    this.order = order;
     const path = `/api/profile?count=${FAMILIES_SHOWN}&by=${this.order}&db=${db}`;
     // During an outage a request takes seconds, and a browser has few connections.
     if (this.loading === path) return;
@@ -65,11 +59,11 @@ export class Profile {
       if (!this.expanded.delete(id)) this.expanded.add(id);
       this.draw();
     };
-    const name = h('button.link.kind', { type: 'button', 'data-at': id, 'aria-expanded': String(isExpanded), click: toggle }, h('bdi', {}, shown(family.pattern)));
+    const name = h('button.link.kind', { type: 'button', 'aria-expanded': String(isExpanded), click: toggle }, h('bdi', {}, shown(family.pattern)));
     return [
-      h('tr', {}, h('th', { scope: 'row' }, name, leaseWarning(family), family.latest_overlaps?.length && !isExpanded ? h('button.link.more', { type: 'button', click: toggle }, 'Show the overlaps') : null),
+      h('tr', { 'data-at': id }, h('th', { scope: 'row' }, name, leaseWarning(family), family.latest_overlaps?.length && !isExpanded ? h('button.link.more', { type: 'button', click: toggle }, 'Show the overlaps') : null),
         COLUMNS.map(([, field, format]) => h(this.cellKind('td', field), {}, format(family[field])))),
-      isExpanded && h('tr.busiest', {}, h('td', { colspan: COLUMNS.length + 1 }, this.busiestKeys(family), this.overlaps(family))),
+      isExpanded && h('tr.busiest', { 'data-at': `keys ${id}` }, h('td', { colspan: COLUMNS.length + 1 }, this.busiestKeys(family), this.overlaps(family))),
     ];
   }
 
@@ -83,8 +77,8 @@ export class Profile {
 
   busiestKeys({ hottest, hottest_grants: grants }) {
     if (!hottest.length) return h('p.faint', {}, 'No key of this family is known.');
-    return h('ol.line', { 'aria-label': 'Busiest keys' }, hottest.map((key, index) => h('li', {},
-      h('button.link', { type: 'button', 'data-at': `key ${idOf(key)}`, click: () => this.onOpen(key, this.db) }, h('bdi', {}, shown(key))),
+    return h('ol.line', { 'aria-label': 'Busiest keys' }, hottest.map((key, index) => h('li', { 'data-at': idOf(key) },
+      h('button.link', { type: 'button', click: () => this.onOpen(key, this.db) }, h('bdi', {}, shown(key))),
       h('span.faint', {}, plural(grants[index], 'grant')))));
   }
 }

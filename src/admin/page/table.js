@@ -72,6 +72,7 @@ export class Table {
     while (this.rows.length < count) this.rows.push(this.newRow());
     const now = Date.now();
     this.labelKeys(this.locks.slice(first, first + count).map((lock) => lock.text));
+    this.keepSelectedRow(first, count);
     this.rows.forEach((row, index) => {
       const number = first + index;
       const lock = index < count ? this.locks[number] : undefined;
@@ -81,6 +82,18 @@ export class Table {
     const active = this.rows.find((row) => row.number === this.at && !row.element.hidden);
     if (active) this.scroll.setAttribute('aria-activedescendant', active.element.id);
     else this.scroll.removeAttribute('aria-activedescendant');
+  }
+
+  /** The row with selected text follows its lock when the list is sorted anew. */
+  keepSelectedRow(first, count) {
+    const selection = getSelection();
+    const from = selection.isCollapsed ? -1 : this.rows.findIndex((row) => row.element.contains(selection.anchorNode));
+    const to = from < 0 ? -1 : this.locks.slice(first, first + count).findIndex((lock) => lock.id === this.rows[from].id);
+    if (to < 0 || to === from) return;
+    const [row] = this.rows.splice(from, 1);
+    this.rows.splice(to, 0, row);
+    row.element.before(...this.rows.slice(0, to).map(({ element }) => element));
+    row.element.after(...this.rows.slice(to + 1).map(({ element }) => element));
   }
 
   /** A key that does not fit its lines keeps the parts in which it differs from its neighbours. */
@@ -112,6 +125,7 @@ export class Table {
 
   fill(row, lock, number, now) {
     const { element, cells } = row;
+    row.id = lock.id;
     if (row.number !== number) {
       row.number = number;
       element.style.transform = `translateY(${number * ROW}px)`;
@@ -122,14 +136,14 @@ export class Table {
     say(cells.key, this.labels.get(lock.text) ?? lock.text);
     cells.key.classList.toggle('frozen', Boolean(lock.isFrozen));
     cells.key.title = lock.text;
-    sayWithEnd(cells.ownerName, lock.ownerText);
+    sayWithEnd(cells.ownerName, lock.isFree ? 'nobody' : lock.ownerText);
     cells.ownerName.title = lock.ownerText;
     say(cells.client, [lock.isFrozen ? 'frozen' : '', lock.otherOwners ? `and ${lock.otherOwners} more` : '', lock.clientText].filter(Boolean).join(' · '));
     cells.client.title = lock.clientText;
     say(cells.since, lock.since ? ticking(ageOf(lock.since)) : '–');
     const left = lock.until - now;
     const endless = lock.until === Infinity;
-    say(cells.left, endless ? 'no expiry' : left < 0 ? 'expiring' : ticking(left));
+    say(cells.left, lock.isFree ? '–' : endless ? 'no expiry' : left < 0 ? 'expiring' : ticking(left));
     cells.until.classList.toggle('endless', endless);
     const whole = lock.since ? left + ageOf(lock.since) : 0;
     cells.bar.style.width = endless || !whole ? '0' : `${Math.max(0, Math.min(100, (100 * left) / whole)).toFixed(1)}%`;
@@ -150,7 +164,8 @@ export class Table {
   click(event) {
     const lock = (event.isTrusted && this.touched) || this.lockAt(event);
     this.touched = null;
-    if (!lock) return;
+    // A drag that selects text ends with a click too.
+    if (!lock || (event.isTrusted && !getSelection().isCollapsed && this.scroll.contains(getSelection().anchorNode))) return;
     const number = this.locks.findIndex(({ id }) => id === lock.id);
     this.at = number < 0 ? null : number;
     this.draw();

@@ -26,11 +26,11 @@ export function showTiles(state) {
     return;
   }
   showLocks(state);
-  if (!state.stats) return;
+  if (!state.queues) return;
   showWaiters(state);
   showLongestWait(state);
   showDeadlocks(state);
-  showRate(state);
+  if (state.stats) showRate(state);
 }
 
 function showLocks({ locks, isListed, listError, outage, gaps }) {
@@ -43,7 +43,7 @@ function showLocks({ locks, isListed, listError, outage, gaps }) {
 
 function showWaiters({ stats, queues, outage }) {
   const silent = queues.silent_nodes;
-  if (outage) setTile('waiting', UNKNOWN, `${number(stats.queue_depth)} on this node`);
+  if (outage) setTile('waiting', UNKNOWN, stats ? `${number(stats.queue_depth)} on this node` : '');
   else if (silent.length) setTile('waiting', `${number(queues.queue_depth)}+`, `no answer from ${silent.map(shown).join(', ')}`, true);
   else setTile('waiting', number(queues.queue_depth), describeQueues(queues));
 }
@@ -55,11 +55,11 @@ export function describeQueues({ queues }) {
   return `for ${plural(contended.length, 'key')}${standbys ? ` · ${plural(standbys, 'standby')}` : ''}`;
 }
 
-function showDeadlocks({ stats, deadlocks, queues, outage }) {
-  if (outage) return setTile('deadlocks', UNKNOWN, `${number(stats.deadlocks)} on this node`);
-  const isPartial = deadlocks.length >= DEADLOCKS_MAX || queues.silent_nodes.length > 0 || stats.lost_nodes.length > 0;
+function showDeadlocks({ stats, deadlocks, nodesWithoutDeadlocks: missing, outage }) {
+  if (outage) return setTile('deadlocks', UNKNOWN, stats ? `${number(stats.deadlocks)} on this node` : '');
+  const isPartial = deadlocks.length >= DEADLOCKS_MAX || missing.length > 0;
   const latest = deadlocks.length ? `latest ${time(Math.max(1000, ageOf(deadlocks[0].when)))} ago` : '';
-  return setTile('deadlocks', `${deadlocks.length}${isPartial ? '+' : ''}`, latest, deadlocks.length > 0);
+  return setTile('deadlocks', `${deadlocks.length}${isPartial ? '+' : ''}`, missing.length ? `without ${missing.map(shown).join(', ')}` : latest, isPartial || deadlocks.length > 0);
 }
 
 /** The queue with the longest wait, if there is one. */
@@ -67,8 +67,8 @@ export const longestWaiting = (told) => told?.queues.reduce((most, queue) => ((q
 
 /** The waits that are still going on. A percentile has only those that have ended, so it stays low while a lock is stuck. */
 function showLongestWait({ stats, queues, outage }) {
-  const ended = stats.wait_ms.count ? `past waits here: p95 ${time(stats.wait_ms.p95)}` : 'no past waits here';
-  const note = stats.timeouts ? `${compact(stats.timeouts)} timed out · ${ended}` : ended;
+  const ended = !stats ? '' : stats.wait_ms.count ? `past waits here: p95 ${time(stats.wait_ms.p95)}` : 'no past waits here';
+  const note = stats?.timeouts ? `${compact(stats.timeouts)} timed out · ${ended}` : ended;
   const queue = outage ? null : longestWaiting(queues);
   const isPartial = queues.silent_nodes.length > 0;
   const longest = queue?.longest_wait ?? 0;

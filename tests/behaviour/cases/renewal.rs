@@ -156,6 +156,9 @@ fn a_resumed_hold_is_granted_once_and_keeps_its_age(fixture: &Fixture) {
     let of_kind = |kind: &str| Vec::from_iter(events.iter().filter(|event| event.field("event") == Reply::bulk(kind)));
     assert_eq!(of_kind("acquired").len(), 1, "{events:?}");
     assert!(of_kind("released")[0].field("ms").int() >= 400, "{events:?}");
+    eventually("a part of the owner finds them too", || {
+        (clients[0].run("LOCK.HISTORY job WHO an*").items().len() == events.len()).then_some(())
+    });
 }
 
 fn maxhold_ends_a_renewed_lock_whose_client_is_silent(fixture: &Fixture) {

@@ -1,6 +1,8 @@
 // The page of the admin server, driven as a person would: node page.mjs PORT WHAT ADMIN TOKEN UPSTREAM_PID [PEER_PORT PEER_PID PID]. Ends with "seen" when all was as it should be.
 
 import assert from 'node:assert/strict';
+import { spawn } from 'node:child_process';
+import { once } from 'node:events';
 import { createConnection } from 'node:net';
 import Redis from 'ioredis6';
 import { Browser } from './browser.mjs';
@@ -12,8 +14,15 @@ const browser = new Browser();
 const rows = (test) => `[...document.querySelectorAll('#long .row:not([hidden])')].filter((row) => ${test})`;
 const showsKey = (key) => `${rows(`row.querySelector('.key').textContent === ${JSON.stringify(key)}`)}.length === 1`;
 const count = 'Number(document.getElementById("grid").getAttribute("aria-rowcount")) - 1';
-const open = async (options) => {
+async function signIn(page, user, password) {
+  await page.until('it asks to sign in', 'document.querySelector("#ask [name=password]") !== null');
+  await page.type('#ask [name=username]', user);
+  await page.type('#ask [name=password]', password);
+  await page.press('Enter');
+}
+const open = async (options, [user, password] = ['', token]) => {
   const page = await browser.page(`http://${admin}/`, options);
+  await signIn(page, user, password);
   await page.until('the page is live', 'document.getElementById("live").textContent === "live"');
   return page;
 };
@@ -29,6 +38,8 @@ async function isSafe(page) {
 }
 
 const shows = (id, text) => `document.getElementById('${id}').innerText.includes(${JSON.stringify(text)})`;
+const isVisible = (selector) => `Boolean(document.querySelector(${JSON.stringify(selector)})?.checkVisibility())`;
+const enqueue = (key, owner, ...options) => redis.duplicate().on('error', () => {}).call('LOCK.ACQUIRE', key, owner, 'WAIT', 300_000, ...options).catch(() => {});
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const pictures = process.env.LOCKGATE_PICTURES;
 
@@ -46,6 +57,11 @@ async function inspect(page, name, { width = 1440, height, controls: controlsMin
   await resize(height ?? await page.run('document.body.scrollHeight'));
   await pause(500);
   await page.picture(`${pictures}/${name}.webp`, 'webp', 80);
+}
+
+async function inspectBothWidths(page, name, options) {
+  await inspect(page, `${name}-320`, { width: 320, ...options });
+  await inspect(page, `${name}-1280`, { width: 1280, ...options });
 }
 
 /** Holds locks, queues waiters on the other node and keeps one lock changing hands until the process exits. */
@@ -180,16 +196,7 @@ const stories = {
     await page.until('the queue goes on beside the menu', `${shows('detail', 'urgent')} && document.activeElement === menu`);
     await page.click('#detail .danger');
     await page.until('no grant is promised', shows('ask', 'It is frozen'));
-    await page.click('#ask .danger');
-    await page.until('the token is asked for', 'document.querySelector("#ask [type=password]") !== null');
-    await page.press('Escape');
-    await page.until('the refusal is in the drawer', shows('detail', 'The force release failed: missing or wrong admin_token'));
-    await inspect(page, 'refused-phone', { width: 390, height: 844, controls: 3 });
-    await page.click('#detail .danger');
     await page.type('#ask [name=operator]', 'Zoë');
-    await page.press('Enter');
-    await page.until('the token is asked for', 'document.querySelector("#ask [type=password]") !== null');
-    await page.type('#ask input', token);
     await page.press('Enter');
     await page.until('the history says who forced it', shows('history', 'by Zoë'));
     await isSafe(page);
@@ -243,7 +250,7 @@ const stories = {
     await page.click('.busiest .link');
     await page.until('a free key has its timeline', ['released ann', 'reaches back to', 'audit.file'].map((text) => shows('history', text)).join(' && '));
     await page.press('Escape');
-    await page.until('it is closed', 'location.search === ""');
+    await page.until('it is closed, and the order is kept', 'location.search === "?by=grants"');
     await page.type('#search', 'orders:1001');
     await page.until('the history is offered', '!document.getElementById("to-history").hidden');
     await page.click('#to-history');
@@ -255,26 +262,153 @@ const stories = {
     await inspect(page, 'profile');
     await inspect(page, 'profile-phone', { width: 390 });
     await isSafe(page);
-    await page.run('document.querySelector("#history-form [name=until]").value = "2020-01-01T00:00"');
+    await page.run('document.querySelector("#history-form [name=until]").value = "2020-01-01T00:00:00"');
     await page.click('#history-form [type=submit]');
     await page.until('nothing is that old', shows('history-results', 'No events'));
+  },
+
+  /** Two users of one team sign in, beside another team's locks. */
+  async team() {
+    for (const team of ['orders', 'billing']) {
+      await redis.call('LOCK.ACQUIRE', `${team}:1`, `${team}-holder`, 'TTL', 600_000);
+      await redis.call('LOCK.FREEZE', `${team}:eu:*`, 'audit');
+    }
+    await redis.call('LOCK.FREEZE', '*:night', 'maintenance');
+    const waits = ['orders:1', 'billing:1', 'orders:night'].map((key) => enqueue(key, 'next'));
+    const page = await browser.page(`http://${admin}/`);
+    await signIn(page, 'orders', 'guess');
+    await page.until('a wrong password is called wrong', shows('ask', 'That was wrong'));
+    await inspectBothWidths(page, 'sign-in', { controls: 0, height: 700 });
+    await signIn(page, 'orders', 'orders');
+    await page.until('the team sees its lock and its name', `${showsKey('orders:1')} && ${shows('user', 'orders')} && ${shows('freezes', 'maintenance')}`);
+    assert.deepEqual(await page.run('[...document.querySelectorAll("#freezes button")].map((button) => button.ariaLabel)'), ['Thaw orders:eu:*']);
+    assert.deepEqual(await page.run(`[${['#freeze', '#nodes', '#graph', '#deadlocks'].map(isVisible)}]`), [true, true, false, false]);
+    await page.click('#history-form [type=submit]');
+    await page.until('it searches its history', shows('history-results', 'orders:1 acquired'));
+    assert.equal(await page.run('document.body.innerText.includes("billing")'), false);
+    await inspectBothWidths(page, 'team');
+    await page.click('#freezes button');
+    await page.click('#freeze');
+    await page.type('#ask [name=match]', '*');
+    await page.type('#ask [name=reason]', 'release');
+    await page.press('Enter');
+    await page.until('a wide freeze is refused', shows('ask', 'The freeze failed: NOPERM'));
+    await page.type('#ask [name=match]', 'orders:us:*');
+    await page.press('Enter');
+    await page.until('its own has its name', `${shows('freezes', 'by orders since')} && !${shows('freezes', 'orders:eu:*')}`);
+    await page.send('Page.navigate', { url: `http://${admin}/?lock=orders:1` });
+    await page.until('it may cancel, but not force', `${isVisible('#detail .cancel')} && !${isVisible('#detail .danger')}`);
+    await inspectBothWidths(page, 'team-lock', { controls: 2, height: 800 });
+    await page.click('#detail .cancel');
+    await page.click('#ask .danger');
+    assert.equal(await waits[0], null);
+    await page.until('the queue is empty', `${shows('detail', 'No waiters')} && !document.getElementById('ask').open`);
+    await page.press('Escape');
+    await page.click('#sign');
+    await page.until('nothing is left after the sign-out', `${shows('ask', 'Sign in')} && !document.body.textContent.includes('orders:1') && sessionStorage.length === 0`);
+
+    await signIn(page, 'viewer', 'viewer');
+    await page.until('a viewer has the locks and their queues', `${showsKey('orders:1')} && ${shows('queue-list', 'orders:night')} && ${shows('live', 'live')}`);
+    assert.deepEqual(await page.run(`[${['#freeze', '#nodes', '#health', '#missing', '#banner'].map(isVisible)}]`), [false, false, false, false, false]);
+    await inspectBothWidths(page, 'viewer', { controls: 10 });
+    await page.send('Page.navigate', { url: `http://${admin}/?lock=orders:night` });
+    await page.until('and no control', `${shows('detail', 'next')} && document.querySelector('#detail :is(select, .cancel, .danger:not([hidden]))') === null`);
+    await redis.call('ACL', 'DELUSER', 'viewer');
+    await page.until('a deleted user is signed out', shows('ask', 'You were signed out'));
+    await isSafe(page);
+  },
+
+  /** Real redis-py clients hold and await a lock, and one has forgotten a lock without a timeout. */
+  async library() {
+    const clients = spawn(process.env.PYTHON, [new URL('../python/page_clients.py', import.meta.url).pathname, port], { stdio: ['pipe', 'pipe', 'inherit'] });
+    await once(clients.stdout, 'data');
+    const page = await open({ width: 1280 });
+    await page.until('the lock has its client and its waiters', `${rows("row.innerText.includes('Payroll-Worker-7') && row.querySelector('.waiters').textContent === '2'")}.length === 1`);
+    await inspectBothWidths(page, 'library', { height: 900 });
+    const staysSelected = async (selector, ticking) => {
+      const text = await page.run(`getSelection().selectAllChildren(document.querySelector('${selector}')); window.before = document.querySelector('${ticking}').textContent; String(getSelection())`);
+      await page.until('the page is redrawn', `document.querySelector('${ticking}').textContent !== before`);
+      assert.ok(text.length > 20, text);
+      assert.equal(await page.run('String(getSelection())'), text);
+    };
+    await page.until('the queue is shown', isVisible('#queue-list .line bdi'));
+    await staysSelected('#queue-list .line bdi', '#queue-list .count');
+    await page.click('#long .row');
+    await page.until('the waiters have no menu', `${shows('detail', 'mailer-2')} && ${shows('detail', 'in order of arrival')} && document.querySelector('#detail :is(select, .cancel)') === null`);
+    await staysSelected('#detail .facts bdi', '#detail [data-at="Held for"]');
+    await staysSelected('#detail .queue tbody bdi', '#detail .queue tbody td:nth-child(3)');
+    await inspectBothWidths(page, 'library-lock', { controls: 2, height: 900 });
+    await page.press('Escape');
+    await page.until('it is closed', 'location.search === ""');
+
+    await page.type('#search', 'payroll:done');
+    await page.type('#owner', 'worker-7');
+    await page.until('the history is offered', isVisible('#to-history'));
+    await page.click('#to-history');
+    await page.until('it matches as the list does', shows('history-results', 'Payroll:done released'));
+    await page.type('#search', 'stuck-import');
+    await page.until('the list has a hint', shows('empty', '[[lock_keys]] rule'));
+    await inspectBothWidths(page, 'library-search');
+    await page.send('Page.navigate', { url: `http://${admin}/?lock=stuck-import` });
+    await page.until('and so has the key', shows('detail', 'add a [[lock_keys]] rule'));
+    await inspectBothWidths(page, 'no-lock', { controls: 1, height: 600 });
+    clients.stdin.end();
+    await isSafe(page);
+  },
+
+  /** In database 3, one key has had 120 holds, and has 250 waiters now. */
+  async reach() {
+    const three = redis.duplicate({ db: 3 });
+    for (let number = 1; number <= 120; number++) {
+      await three.call('LOCK.ACQUIRE', 'report', `run-${number}.`, 'TTL', 600_000);
+      if (number < 120) await three.call('LOCK.RELEASE', 'report', `run-${number}.`);
+    }
+    await Promise.all(Array.from({ length: 250 }, (_, number) => three.call('LOCK.ACQUIRE', 'report', `waiter-${number}`, 'WAIT', 300_000, 'ASYNC')));
+    const page = await open({ width: 320, height: 640, phone: true });
+    await page.run('{ const db = document.getElementById("db"); db.value = 3; db.dispatchEvent(new Event("change")); }');
+    await page.type('#search', 'rep');
+    await page.click('[data-which=waited]');
+    await page.type('#history-form [name=match]', 'report');
+    await page.press('Enter');
+    await page.run('window.isOld = true; location.reload()');
+    const controls = 'String([db.value, search.value, document.querySelector("[data-which][aria-pressed=true]").dataset.which])';
+    await page.until('the view is the same', `!window.isOld && ${controls} === '3,rep,waited' && ${showsKey('report')} && ${shows('history-results', 'run-120.')}`);
+    assert.ok(await page.run(isVisible('#long .row .since')));
+    for (let events = 50; events < 239; events = await page.run('document.querySelectorAll("#history-results li").length')) {
+      await page.click('#history-results .earlier');
+      await page.until('there are more', `document.querySelectorAll('#history-results li').length > ${events}`);
+    }
+    assert.deepEqual(await page.run('[...document.querySelectorAll("#history-results li")].map((event) => event.querySelector("b + bdi").textContent).toReversed()'),
+      Array.from({ length: 239 }, (_, at) => `run-${Math.floor(at / 2) + 1}.`));
+    await page.click('#long .row');
+    await page.until('the force is on the first screen', `${shows('detail', '250 waiters')} && ${isVisible('#detail .danger')} && document.querySelector('#detail .danger').getBoundingClientRect().bottom < 640`);
+    await page.until('the lock fits', 'document.getElementById("detail").scrollWidth <= 320');
+    await inspectBothWidths(page, 'long-queue', { controls: 3, height: 800 });
+    await isSafe(page);
+  },
+
+  /** On Sentinel or a cluster, a master dies. */
+  async banner() {
+    for (const key of ['a', 'b', 'c']) await redis.call('LOCK.ACQUIRE', key, 'ann', 'TTL', 600_000, 'WAIT', 60_000);
+    const page = await open({ width: 1280 });
+    await page.until('all is well', `${count} === 3 && ${shows('health-list', 'healthy')}`);
+    process.kill(Number(upstreamPid), 'SIGKILL');
+    await page.until('the master is named', shows('banner', `127.0.0.1:${process.env.UPSTREAM_PORT} is unreachable since`));
+    await inspectBothWidths(page, `banner-${process.env.UPSTREAM_PORT}`, { height: 900 });
+    await isSafe(page);
   },
 
   /** Redis has a password, and the node no token of its own. */
   async password() {
     await redis.call('LOCK.ACQUIRE', 'orders:1', 'ann', 'TTL', 600000);
     const page = await browser.page(`http://${admin}/`);
-    await page.until('the password is asked for', shows('ask', 'Redis password'));
+    await page.until('the password is asked for', shows('ask', 'the password with which Lockgate logs in to Redis'));
     assert.equal(await page.run(`${shows('ask', 'wrong')} || document.body.innerText.includes('orders:1')`), false);
-    await page.type('#ask input', 'guess');
-    await page.press('Enter');
+    await signIn(page, '', 'guess');
     await page.until('it is called wrong', shows('ask', 'That was wrong'));
     await page.press('Escape');
-    await page.until('the page says that it knows nothing', `${shows('missing', 'not current: missing or wrong password')} && ${shows('t-waiting', 'unknown')}`);
-    await inspect(page, 'no-password', { height: 700 });
-    await page.click('#token');
-    await page.type('#ask input', token);
-    await page.press('Enter');
+    await page.until('it is asked for again', `${shows('ask', 'Sign in')} && !${shows('ask', 'wrong')}`);
+    await signIn(page, '', token);
     const works = `${showsKey('orders:1')} && document.getElementById('live').textContent === 'live' && !document.getElementById('ask').open`;
     await page.until('the page works', works);
     await page.send('Page.navigate', { url: `http://${admin}/?lock=orders%3A1` });
@@ -285,7 +419,7 @@ const stories = {
     await isSafe(page);
   },
 
-  /** The lock changes hands while the token is typed. */
+  /** The lock changes hands while the user is asked. */
   async force() {
     const confirm = async (key) => {
       await page.send('Page.navigate', { url: `http://${admin}/?lock=${key}` });
@@ -297,12 +431,9 @@ const stories = {
     await redis.call('LOCK.ACQUIRE', 'deploy', 'ann', 'TTL', 600000);
     const page = await open();
     await confirm('deploy');
-    await page.click('#ask .danger');
-    await page.until('the token is asked for', 'document.querySelector("#ask [type=password]") !== null');
     await redis.call('LOCK.RELEASE', 'deploy', 'ann');
     await redis.call('LOCK.ACQUIRE', 'deploy', 'bob', 'TTL', 600000);
-    await page.type('#ask input', token);
-    await page.press('Enter');
+    await page.click('#ask .danger');
     await page.until('the page says so', shows('toasts', 'nothing was released'));
     assert.deepEqual(await owners('deploy'), ['bob']);
 
@@ -327,19 +458,28 @@ const stories = {
     const page = await open();
     await page.click('#freeze');
     await page.until('the form is shown', 'document.querySelector("#ask [name=match]") !== null');
-    await page.type('#ask [name=match]', 'deploy:*');
+    await page.type('#ask [name=match]', 'deploy:* ');
     await page.type('#ask [name=reason]', reason);
-    await page.press('Enter');
-    await page.until('the token is asked for', 'document.querySelector("#ask [type=password]") !== null');
-    await page.type('#ask input', token);
     await page.press('Enter');
     await page.until('the freeze is shown', shows('freezes', `deploy:* is frozen: ${reason}`));
     await assert.rejects(redis.call('LOCK.ACQUIRE', 'deploy:web', 'ann'), /FROZEN <img/);
-    await inspect(page, 'frozen', { width: 390, controls: 5 });
+    const waits = Array.from({ length: 14 }, (_, number) => enqueue(`deploy:app-${number % 2}`, `ci-${number}`));
+    await page.until('the free keys are listed with their waiters', `${rows("row.querySelector('.waiters').textContent === '7' && row.innerText.includes('frozen')")}.length === 2`);
+    await page.until('the banner counts them', `${shows('freezes', '14 calls wait')} && document.getElementById('t-held').textContent === '0'`);
+    await inspectBothWidths(page, 'frozen', { controls: 5, height: 900 });
     assert.equal(await page.run('document.querySelectorAll("#freezes img").length'), 0);
     await page.click('#freezes button');
     await page.until('it is gone', 'document.getElementById("freezes").hidden');
     assert.ok(await redis.call('LOCK.ACQUIRE', 'deploy:web', 'ann'));
+    assert.ok(await Promise.race(waits));
+    process.kill(Number(upstreamPid), 'SIGKILL');
+    await page.until('the outage is announced', shows('banner', 'No locks can be granted'));
+    await page.click('#freeze');
+    await page.type('#ask [name=match]', 'deploy:*');
+    await page.type('#ask [name=reason]', 'outage');
+    await page.press('Enter');
+    await page.until('the form stays, with the failure', shows('ask', 'The freeze failed: UNAVAILABLE'));
+    await inspectBothWidths(page, 'freeze-failed', { controls: 1, height: 700 });
   },
 
   async holders() {
@@ -347,6 +487,10 @@ const stories = {
     for (const owner of owners) await redis.call('LOCK.ACQUIRE', 'deploys', owner, 'TTL', 600000, 'LIMIT', 5, 'PERMITS', 2);
     const page = await open();
     await page.until('the lock is listed once', `${showsKey('deploys')} && ${count} === 1`);
+    await page.type('#owner', 'nobody');
+    await page.until('it is filtered out', `${count} === 0`);
+    await page.type('#owner', 'onerror');
+    await page.until('its second holder finds it', `${count} === 1`);
     await page.click('#long .row:not([hidden])');
     for (const text of ['4 of 5 permits in use', ...owners]) await page.until(`'${text}' is shown`, shows('detail', text));
     await inspect(page, 'holders', { height: 760, controls: 1 });
@@ -393,25 +537,17 @@ const stories = {
     await page.until('the lock is shown', 'document.getElementById("detail").open && document.querySelector("#detail .danger:enabled")');
     await page.until('and its queue', 'document.querySelector("#detail select") !== null');
     await page.run('{ const level = document.querySelector("#detail select"); level.value = "critical"; level.dispatchEvent(new Event("change")); }');
-    await page.until('the token is asked for', 'document.getElementById("ask").open && document.querySelector("#ask input") !== null');
-    await page.type('#ask input', 'wrong');
-    await page.press('Enter');
-    await page.until('a wrong one is of no use', shows('ask', 'That was wrong'));
-    await page.press('Escape');
-    await page.until('the change has failed', 'document.getElementById("toasts").textContent.includes("admin_token")');
-    assert.equal((await redis.call('LOCK.QUEUE', hostile[0]))[0][3], 'normal');
+    await page.until('the priority is changed', shows('toasts', 'now has priority critical'));
+    assert.equal((await redis.call('LOCK.QUEUE', hostile[0]))[0][3], 'critical');
     await page.click('#detail .danger');
-    await page.until('it asks again', 'document.querySelector("#ask .danger") !== null');
+    await page.until('it asks', 'document.querySelector("#ask .danger") !== null');
     await page.click('#ask .danger');
-    await page.until('the token is asked for again', 'document.getElementById("ask").open && document.querySelector("#ask input") !== null');
-    await page.type('#ask input', token);
-    await page.press('Enter');
     assert.ok(await granted, 'the next one gets the lock');
     await page.until('the new holder is shown', 'document.querySelector("#detail .facts").textContent.includes("<u>next</u>")');
     await page.until('the timeline shows the force', shows('history', `forced <b>${hostile[0]}</b>`));
     assert.equal(await page.run('document.querySelectorAll("#detail img, #detail u").length'), 0);
     await page.press('Escape');
-    await page.until('it is closed', '!document.getElementById("detail").open && location.search === ""');
+    await page.until('it is closed', '!document.getElementById("detail").open && location.search === "?search=img%20src%3Dx"');
     await page.run('history.back()');
     await page.until('the back button opens it again', `document.getElementById("detail").open && ${shows('detail-title', hostile[0])}`);
     for (const [query, owner] of [['a%ff%3c', 'bytes'], ['.', '<b>.</b>']]) {
