@@ -265,7 +265,7 @@ fn an_overlap_is_published_and_counted_under_a_label_without_ids() {
     let mut listener = node.wire();
     let key = "mail:ann@example.org:4711";
     listener.run("SUBSCRIBE lockgate:events");
-    ann.run(&format!("LOCK.ACQUIRE {key} ann TTL 50"));
+    ann.run(&format!("LOCK.ACQUIRE {key} ann TTL 1000")).int();
     node.wire().run(&format!("LOCK.ACQUIRE {key} bob TTL 60000 WAIT 60000"));
     ann.run(&format!("LOCK.RELEASE {key} ann"));
     let messages = std::iter::repeat_with(|| listener.reply().items()[2].text());

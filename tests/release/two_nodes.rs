@@ -249,7 +249,7 @@ fn poll_behind_a_waiter(a: &Lockgate, b: &Lockgate) {
 
 /// A holder outlasts its lease on `granting`, and releases through `releasing` when another has the lock.
 pub fn overlap(granting: &Lockgate, releasing: &Lockgate) {
-    granting.wire().run("LOCK.ACQUIRE late:1 ann TTL 50").int();
+    granting.wire().run("LOCK.ACQUIRE late:1 ann TTL 1000").int();
     granting.wire().run("LOCK.ACQUIRE late:1 bob TTL 600000 WAIT 600000").int();
     let has_event = |name: &'static str| {
         move |events: &Reply| events.items().iter().any(|entry| entry.field("event") == Reply::bulk(name))

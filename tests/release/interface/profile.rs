@@ -36,7 +36,7 @@ pub fn collect(facts: &mut Facts, build: &Build) {
 
 /// A holder releases its lock after the lease, and nobody has had it meanwhile.
 fn overrun(node: &Lockgate) {
-    node.wire().run("LOCK.ACQUIRE late:2 ann TTL 50").int();
+    node.wire().run("LOCK.ACQUIRE late:2 ann TTL 1000").int();
     await_reply(node, "LOCK.HISTORY late:2", |events| events.items()[0].field("event").text() == "expired");
     node.wire().run("LOCK.RELEASE late:2 ann");
 }

@@ -26,7 +26,7 @@ fn a_master_that_hangs_delays_only_its_own_keys() {
     assert!(lockgate.wire3().run("INFO").text().contains("redis_version"));
     assert_eq!((cat.reply().items()[2].int(), dan.reply()), (1, OK()));
     assert_eq!(bob.run("PUBLISH news x"), Reply::Int(1));
-    assert!(bob.run(&format!("LOCK.ACQUIRE {{{free}}}l bob TTL 100")).int() > 0);
+    assert!(bob.run(&format!("LOCK.ACQUIRE {{{free}}}l bob TTL 1000")).int() > 0);
     assert!(bob.run(&format!("LOCK.ACQUIRE {{{free}}}l eve WAIT 60000")).int() > 0, "the lease expires");
     cluster.servers[hung].thaw();
     assert_eq!((ann.reply(), ann.reply()), (Reply::Int(1), Reply::Int(2)));

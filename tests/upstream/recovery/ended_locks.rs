@@ -69,14 +69,15 @@ fn a_lock_that_ended_around_lockgate_or_through_a_lost_node_is_not_restored() {
 fn an_expired_or_shortened_lease_is_not_restored() {
     let mut deployment = Deployment::for_failovers(UpstreamKind::OneServer);
     let [mut a, mut b] = deployment.clients();
-    a.run(&format!("LOCK.ACQUIRE {} ann TTL 50", key("expired"))).int();
+    // A node refuses a lease that ends before its peer has heard of it, and a node's first lease takes several round trips.
+    a.run(&format!("LOCK.ACQUIRE {} ann TTL 1500", key("expired"))).int();
     let mut shorten = |client: Option<&mut Client>, name: &str| {
         let library_name = format!("library-{name}");
         a.acquire(name, "ann");
         a.set_nx(&library_name, "token", LONG_MS);
         let client = client.unwrap_or(&mut a);
-        assert_eq!(client.run(&format!("LOCK.EXTEND {} ann 50", key(name))), Reply::Int(1));
-        client.renew_by_script(&library_name, "token", 50);
+        assert_eq!(client.run(&format!("LOCK.EXTEND {} ann 1500", key(name))), Reply::Int(1));
+        client.renew_by_script(&library_name, "token", 1500);
     };
     shorten(Some(&mut b), "elsewhere");
     std::thread::sleep(NOTICE_TIME);
