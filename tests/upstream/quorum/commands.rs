@@ -253,6 +253,23 @@ fn a_lock_in_a_hash_is_released_although_a_rival_has_overtaken_it_on_the_first_m
 }
 
 #[test]
+fn a_write_does_not_overtake_an_earlier_one_on_a_slow_master() {
+    let quorum = start_initialized_quorum();
+    let slow = &quorum.masters[2];
+    let mut wire = quorum.lockgate.wire();
+    let digest = Reply::parse(&wire.call(&["SCRIPT", "LOAD", ACQUIRE])).text().to_owned();
+    // The slow master gets the first script only at the second attempt, after `NOSCRIPT`.
+    slow.side_wire().run("SCRIPT FLUSH");
+    slow.freeze();
+    assert_eq!(wire.run(&format!("EVALSHA {digest} 1 lock:a ann")), OK());
+    assert_eq!(eval(&mut wire, RENEW, "1 lock:a ann"), Reply::Int(1));
+    slow.thaw();
+    let stats = || slow.side_wire().run("INFO commandstats").text().to_owned();
+    eventually("the renewal has found the lock", || stats().contains("cmdstat_pexpire:").then_some(()));
+    assert!(slow.side_wire().run("PTTL lock:a").int() > 600_000);
+}
+
+#[test]
 fn every_way_to_send_a_command_reaches_the_quorum() {
     let quorum = Quorum::with(ServerKind::Redis70, "", "mode = 'off'");
     let large = "x".repeat(200_000);

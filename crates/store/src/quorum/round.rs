@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use futures_util::stream::StreamExt;
 use tokio::sync::watch;
 
-use super::client_keys::KeyPlacementHistory;
+use super::client_keys::{KeyPlacementHistory, WriteOrder};
 use super::fan_out::{ALL_MASTERS, InFlightCounters, MasterIndexAndReply, PendingReplies, QuorumMasters};
 use super::key_guards::{KeyGuard, KeyMutexTable};
 use super::restart_guard::RestartGuard;
@@ -42,6 +42,7 @@ pub struct Quorum {
     pub(crate) restart_guard: RestartGuard,
     pub(super) unconfirmed_writes: UnconfirmedWrites,
     pub(super) placement_history: KeyPlacementHistory,
+    pub(super) write_order: Arc<WriteOrder>,
     pub(crate) turns: Turns,
     in_flight_counters: Arc<InFlightCounters>,
 }
@@ -58,6 +59,7 @@ impl Quorum {
             restart_guard,
             unconfirmed_writes,
             placement_history: KeyPlacementHistory::default(),
+            write_order: Arc::default(),
             turns,
             in_flight_counters,
         }

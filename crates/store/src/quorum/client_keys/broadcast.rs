@@ -48,7 +48,14 @@ pub(super) fn broadcast_command<'a>(
         let eval_request = plan.with_text.clone();
         let command = command.to_vec();
         let ignored = plan.ignored.clone();
+        let order = quorum.shared.write_order.clone();
+        let written_keys = keys.to_vec();
         let mut pending = quorum.masters.send(ALL_MASTERS, async move |index, master| {
+            let mut write = order.enqueue(&written_keys, index);
+            // The client's next commands follow on such a link, so nothing may be held back there.
+            if master.pipeline_position().is_none() {
+                write.wait_for_earlier().await;
+            }
             // On a pipelined connection, the client's next command could overtake a retry after `NOSCRIPT`. So send `EVAL` at once.
             let text_first = eval_request.as_ref().filter(|_| master.pipeline_position().is_some());
             let mut reply = master.call(conditional.as_ref().or(text_first).unwrap_or(&command).clone()).await?;

@@ -12,6 +12,7 @@ mod plan;
 mod replicate;
 mod route;
 mod state;
+mod write_order;
 
 pub use broadcast::BroadcastPlan;
 pub use eligibility::VoteEligibility;
@@ -20,6 +21,7 @@ pub use replicate::PendingReplication;
 pub use route::CommandRoute;
 pub(super) use state::compare_and_set_request;
 pub use state::{KeyChange, key_snapshot_request, split_exec_reply};
+pub(super) use write_order::WriteOrder;
 
 use std::sync::Arc;
 
