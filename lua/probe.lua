@@ -17,6 +17,14 @@ elseif kind == 'hash' then
   size = redis.call('HLEN', lock)
   has_token = function(token) return redis.call('HEXISTS', lock, token) == 1 end
   if wanted > 0 then members = redis.call('HRANDFIELD', lock, wanted) end
+  -- Redisson's read/write lock is known by this field, which a sample of its readers can lack.
+  if wanted > 1 and size > wanted and has_token('mode') then
+    local at = 1
+    for i, member in ipairs(members) do
+      if member == 'mode' then at = i end
+    end
+    members[at] = 'mode'
+  end
 elseif kind == 'zset' then
   size = redis.call('ZCARD', lock)
   has_token = function(token) return redis.call('ZSCORE', lock, token) end

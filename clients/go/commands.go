@@ -3,8 +3,6 @@ package lockgate
 import (
 	"slices"
 	"time"
-
-	"lockgate.invalid/lockgate.git/clients/go/internal/resp"
 )
 
 // leaseReply is the reply to a command that starts a lease.
@@ -59,10 +57,4 @@ func (sent *leaseCall) await(mayAbandon func(*call) bool) (leaseReply, *Error) {
 
 func neverAbandon(*call) bool {
 	return false
-}
-
-// isQueuingOff reports whether the node is in the mode off, in which it ends every wait as LOCK.CANCEL does.
-func isQueuingOff(c *connection) bool {
-	health, _ := c.call("LOCK.HEALTH")
-	return resp.ToMap(health).Text("mode") == "off"
 }

@@ -10,8 +10,6 @@ const (
 	retryGrace = 500 * time.Millisecond
 	// The same after a cut, because the call has then waited for others.
 	retryGraceAfterCut = 4 * time.Second
-	// How long a node may take to run a request whose connection has closed.
-	lateCopyTime = 5 * time.Second
 	// A shorter hold costs no poll.
 	watchDelay = 20 * time.Millisecond
 	// A longer wait takes several requests.
@@ -37,9 +35,7 @@ type holdTask struct {
 	lease lease
 	// A command got no reply, and could still take effect.
 	hasUnansweredRequest bool
-	// When a request last got no reply at all, and so may still join the queue.
-	unansweredAt        time.Time
-	wasRenewalAbandoned bool
+	wasRenewalAbandoned  bool
 	// A command got no reply although no other was before it, so the key's own master may hang.
 	isSlow bool
 	// The connection of the last request or renewal that was confirmed, and the earliest time at which its node ends the hold for MAXHOLD.
@@ -140,9 +136,6 @@ func (t *holdTask) request() (bool, *Error) {
 	t.sentRequest = nil
 	reply, err := sent.await(neverAbandon)
 	t.recordReply(sent.call)
-	if !isClosed(sent.done) {
-		t.unansweredAt = time.Now()
-	}
 	if reply.number > 0 {
 		t.recordGrant(reply.number, reply.lease)
 	}
@@ -173,7 +166,8 @@ func (t *holdTask) awaitGrant(sentAt time.Time) (bool, *Error) {
 		return false, err
 	case result.event == "failed":
 		return false, fromReply(result.reason)
-	case result.event == "cancelled" && (isClosed(t.hold.ended) || !t.mayBeDisplaced() && !isQueuingOff(t.home.connection)):
+	// A request whose connection has closed can run late, and then replaces its repeat.
+	case result.event == "cancelled" && (isClosed(t.hold.ended) || result.reason != "replaced" && result.reason != "off"):
 		return false, errWaitEnded
 	case result.event != "granted":
 		return false, nil
@@ -184,11 +178,6 @@ func (t *holdTask) awaitGrant(sentAt time.Time) (bool, *Error) {
 	}
 	t.recordGrant(result.fence, first)
 	return true, nil
-}
-
-// mayBeDisplaced reports whether an earlier request may have run late. It then takes over the place in the queue, which looks like LOCK.CANCEL.
-func (t *holdTask) mayBeDisplaced() bool {
-	return time.Since(t.unansweredAt) < lateCopyTime
 }
 
 func (t *holdTask) recordGrant(fence int64, first lease) {

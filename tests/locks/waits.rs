@@ -63,14 +63,15 @@ fn a_promotion_lasts_until_its_owner_has_the_lock(kind: UpstreamKind) {
     await_queue(&mut operator, &["bob normal", "cat normal"]);
     assert_eq!(operator.run(&format!("LOCK.PROMOTE {key} cat high")), Reply::Int(1));
     let is_stored = |operator: &mut Wire| operator.run("EXISTS lockgate:promotions") == Reply::Int(1);
-    eventually("the promotion is stored", || is_stored(&mut operator).then_some(()));
+    assert!(is_stored(&mut operator));
 
     deployment.restart_node(1);
     deployment.await_discovery();
     let mut cat = deployment.nodes[1].wire();
     cat.ask_line(&acquire("cat"));
     await_queue(&mut operator, &["cat high", "bob normal"]);
-    assert_eq!(operator.run(&format!("LOCK.RELEASE {key} ann")), Reply::Int(1));
+    // Another node learns of the new rank only with the next script of cat's node.
+    assert_eq!(deployment.nodes[1].wire().run(&format!("LOCK.RELEASE {key} ann")), Reply::Int(1));
     cat.expect_grant();
 
     eventually("the promotion is removed", || (!is_stored(&mut operator)).then_some(()));
@@ -83,6 +84,26 @@ fn a_promotion_lasts_until_its_owner_has_the_lock(kind: UpstreamKind) {
 #[test]
 fn a_promotion_outlives_its_node_on_one_server() {
     a_promotion_lasts_until_its_owner_has_the_lock(UpstreamKind::OneServer);
+}
+
+#[test]
+fn a_promotion_outlives_its_node_under_sentinel() {
+    a_promotion_lasts_until_its_owner_has_the_lock(UpstreamKind::Sentinel);
+}
+
+#[test]
+fn a_promotion_that_cannot_be_stored_fails() {
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
+    ann.acquires("job", "ann");
+    let mut bob = fixture.client();
+    bob.ask_line("LOCK.ACQUIRE job bob WAIT 60000");
+    fixture.await_waiters("job", 1);
+    assert_eq!(ann.run("LOCK.PROMOTE job cat high"), Reply::Nil);
+    let mut direct = fixture.direct_client();
+    assert_eq!(direct.run("SETNX lockgate:promotions in-the-way"), Reply::Int(1));
+    let reply = ann.run("LOCK.PROMOTE job bob high");
+    assert!(reply.is_error("UNAVAILABLE the waiter is promoted, but that is not stored"), "{reply:?}");
 }
 
 #[test]

@@ -84,15 +84,16 @@ fn check_beside_a_node_whose_upstream_is_down_names_the_upstream_and_the_cause()
 }
 
 #[test]
-fn check_gives_the_cause_of_an_outage_in_which_nobody_can_log_in() {
+fn check_names_the_upstream_in_an_outage_in_which_nobody_can_log_in() {
     let mut server = RedisServer::start();
     server.wire().run("CONFIG SET requirepass pw");
     let node = lockgate_testkit::Lockgate::serve(&["--upstream", &format!("redis://:pw@{}", server.addr())], None);
+    let heading = format!("upstream: {}\n", server.addr());
     server.kill();
     lockgate_testkit::eventually("the outage is explained", || {
         let output = lockgate(&["check", "--connect", &format!("redis://:pw@{}", node.addr())]);
         let report = String::from_utf8(output.stdout).unwrap();
-        ["BLOCKER", "Connection refused"].iter().all(|part| report.contains(part)).then_some(())
+        ["BLOCKER", &heading, "Connection refused"].iter().all(|part| report.contains(part)).then_some(())
     });
 }
 

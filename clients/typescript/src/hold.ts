@@ -16,8 +16,6 @@ const LEADER_RENEWAL_PART = 1 / 5;
 const RENEWAL_INTERVAL_MAX_MS = 5000;
 /** How long after its wait a call is still retried, so that a single try survives a stale connection. */
 const RETRY_GRACE_MS = 500;
-/** How long a node may take to run a request whose connection has closed. It then displaces its repeat, which looks like `LOCK.CANCEL`. */
-const LATE_COPY_MS = 5000;
 /** How long a task waits for its release before that goes on in the background. */
 const RELEASE_PATIENCE_MS = 2000;
 /** The longest delay that `setTimeout` takes. */
@@ -82,7 +80,6 @@ export class Hold implements Listener {
   #outcome: Outcome | undefined;
   #lostOutcome: Outcome | undefined;
   #hasUnansweredRequest = false;
-  #lateCopyUntil = -Infinity;
   /** The end of each hold that has passed the lock to this one, or has tried to. */
   readonly #predecessors: Promise<void>[] = [];
   #hasMissedTurn = false;
@@ -245,11 +242,9 @@ export class Hold implements Listener {
     const wait = waitMs > 0 ? ["WAIT", String(waitMs), "ASYNC"] : [];
     this.#outcome = undefined;
     this.#lostOutcome = undefined;
-    let reply: LeaseReply | undefined;
     try {
       const options = [...request.toLeaseOptions(this.#maxHold.timeLeftMs(sentAt)), ...request.options, ...wait];
-      reply = await this.#home.callForLease("LOCK.ACQUIRE", options, false);
-      const { number, leaseMs } = reply;
+      const { number, leaseMs } = await this.#home.callForLease("LOCK.ACQUIRE", options, false);
       if (number === null) return false;
       if (number !== 0) {
         this.fence = number;
@@ -261,10 +256,7 @@ export class Hold implements Listener {
       // The lease may be nearly over, so work starts only on a new one.
       return (await this.#renew(this.#home)) || (await this.#ask(connection));
     } catch (error) {
-      if (error instanceof UnavailableError) {
-        this.#hasUnansweredRequest = true;
-        if (!reply && error.code === undefined) this.#lateCopyUntil = performance.now() + LATE_COPY_MS;
-      }
+      if (error instanceof UnavailableError) this.#hasUnansweredRequest = true;
       throw error;
     }
   }
@@ -274,8 +266,8 @@ export class Hold implements Listener {
     localQueues.join(this.key.stored, this);
     const outcome = await this.#awaitOutcome(connection).finally(() => localQueues.leave(this.key.stored, this));
     if (outcome.event === "failed") throw fromReply(outcome.reason ?? "ERR");
-    const isCancelled = outcome.event === "cancelled" && performance.now() >= this.#lateCopyUntil;
-    if (isCancelled && this.#is("waiting") && !(await this.#home.isQueuingOff())) {
+    // A request whose connection has closed can run late, and then replaces its repeat.
+    if (outcome.event === "cancelled" && outcome.reason !== "replaced" && outcome.reason !== "off" && this.#is("waiting")) {
       throw new LockCancelledError(`the wait for ${this.key.quoted} was cancelled`);
     }
     if (outcome.event !== "granted") return false;

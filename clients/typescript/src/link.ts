@@ -1,4 +1,4 @@
-import { type Connection, type Listener, STALL_MS, toMap } from "./connection.js";
+import { type Connection, type Listener, STALL_MS } from "./connection.js";
 import { UnavailableError } from "./errors.js";
 import type { Session } from "./session.js";
 
@@ -57,11 +57,6 @@ export class Link {
     const reply = await this.#send([name, this.#key, this.#owner, ...options, "WITHTTL"], mayAbandon);
     const [number, leaseMs = 0] = (Array.isArray(reply) ? reply : [reply]) as [number | null, number?];
     return { number, leaseMs };
-  }
-
-  /** Whether the node is in the mode `off`, in which it ends every wait as `LOCK.CANCEL` does. */
-  async isQueuingOff(): Promise<boolean> {
-    return toMap(await this.#send(["LOCK.HEALTH"], false).catch(() => [])).mode === "off";
   }
 
   /** `mayAbandon` is for a command that does no harm if it runs late. Any other gets past one that hangs by closing the connection. */

@@ -1,14 +1,14 @@
 //! Keeps the priority that `LOCK.PROMOTE` has given to an owner's wait for the calls that repeat it, through any node.
 //!
-//! The node on which the owner waits stores the promotion, and writes it again before it expires. A node on which a call has begun to
-//! wait reads the stored promotions, so an uncontended lock pays nothing.
+//! The node that runs the command stores the promotion, and the node on which the owner waits writes it again before it expires. A node
+//! on which a call has begun to wait reads the stored promotions, so an uncontended lock pays nothing.
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use lockgate_core::domain::{FastMap, LockKey, OwnerId, PriorityLevel};
-use lockgate_store::promotions::{PROMOTION_LIFETIME_MS, Promotion, WaiterName, sync_promotions};
+use lockgate_store::promotions::{PROMOTION_LIFETIME_MS, Promotion, WaiterName, read_promotions, write_promotions};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::router::Router;
@@ -35,6 +35,9 @@ pub struct Promotions {
 #[derive(Default)]
 struct State {
     current: FastMap<WaiterName, PriorityLevel>,
+    /// The promotions whose waiters have left the queue, each with the upstream's time at which it has expired. Such a waiter may have
+    /// been granted the lock, which ends its promotion only after the confirmation.
+    departed: FastMap<WaiterName, u64>,
     /// The promotions that have ended, and may still be stored.
     ended: Vec<WaiterName>,
 }
@@ -49,10 +52,29 @@ impl Promotions {
         }
     }
 
+    /// Stores a promotion that is about to be made, on whichever node. With `None`, removes one that has found no waiter after all.
+    pub async fn store(
+        &self,
+        waiter: WaiterName,
+        level: Option<PriorityLevel>,
+        service: &LinkCaller,
+    ) -> lockgate_store::Result<()> {
+        let caller = service.router().map_or_else(|| service.clone(), |router| router.service_caller(router.url_db()));
+        match level {
+            Some(level) => write_promotions(&caller, &[], &[(waiter, level)], self.upstream_now_ms()).await,
+            None => write_promotions(&caller, &[waiter], &[], self.upstream_now_ms()).await,
+        }
+    }
+
+    fn upstream_now_ms(&self) -> u64 {
+        self.driver.node.store.fences().upstream_now_us() / 1000
+    }
+
     /// Changes the priority of the waiter with this owner or `SET NX` value.
     pub fn promote(&self, key: &LockKey, owner: &[u8], level: PriorityLevel, service: &LinkCaller) {
         if let Some(waiter) = name(key, owner).filter(|waiter| self.is_waiting(waiter)) {
             let mut state = self.state.lock();
+            state.departed.remove(&waiter);
             state.current.insert(waiter, level);
             self.has_entries.store(true, Ordering::Relaxed);
             self.sync_requested.notify_one();
@@ -73,7 +95,7 @@ impl Promotions {
     pub fn end(&self, key: &LockKey, owner: &[u8]) {
         let Some(waiter) = self.find(key, owner) else { return };
         let mut state = self.state.lock();
-        if state.current.remove(&waiter).is_some() {
+        if state.current.remove(&waiter).is_some() || state.departed.remove(&waiter).is_some() {
             state.ended.push(waiter);
             self.sync_requested.notify_one();
         }
@@ -115,19 +137,24 @@ impl Promotions {
 
     async fn sync(&self, router: &Rc<Router>) -> lockgate_store::Result<()> {
         let (ended, written) = self.state.lock().changes();
-        let now_ms = self.driver.node.store.fences().upstream_now_us() / 1000;
-        let stored = sync_promotions(&router.service_caller(router.url_db()), &ended, &written, now_ms).await?;
+        let caller = router.service_caller(router.url_db());
+        write_promotions(&caller, &ended, &written, self.upstream_now_ms()).await?;
+        let stored = read_promotions(&caller, self.upstream_now_ms()).await?;
         let departed = written.iter().map(|(waiter, _)| waiter).filter(|waiter| !self.is_waiting(waiter));
         let departed: Vec<_> = departed.collect();
         let mut adopted: Vec<_> = stored.into_iter().filter(|(waiter, _)| self.is_waiting(waiter)).collect();
         {
             let mut state = self.state.lock();
             state.ended.drain(..ended.len());
+            let now_ms = self.upstream_now_ms();
+            state.departed.retain(|_, expires_at_ms| *expires_at_ms > now_ms);
             for waiter in departed {
-                state.current.remove(waiter);
+                if state.current.remove(waiter).is_some() {
+                    state.departed.insert(waiter.clone(), now_ms + PROMOTION_LIFETIME_MS);
+                }
             }
             adopted.retain(|(waiter, _)| !state.current.contains_key(waiter) && !state.ended.contains(waiter));
-            self.has_entries.store(!state.current.is_empty(), Ordering::Relaxed);
+            self.has_entries.store(!state.current.is_empty() || !state.departed.is_empty(), Ordering::Relaxed);
         }
         for (WaiterName { key, owner }, level) in adopted {
             self.promote(&key, owner.as_bytes(), level, &router.service_caller(key.db));

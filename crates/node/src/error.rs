@@ -88,6 +88,10 @@ pub enum LockError {
         "UNAVAILABLE the running nodes have forgotten the family, but that is not stored yet; they keep trying, check LOCK.HEALTH"
     )]
     ForgettingNotStored,
+    #[error(
+        "UNAVAILABLE the waiter is promoted, but that is not stored yet, so a restart of its node would undo it: {0}"
+    )]
+    PromotionNotStored(String),
 
     #[error(
         "ERR LIMIT needs one master per lock: each master of a quorum would count by itself, and together they could admit too many; \

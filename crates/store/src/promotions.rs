@@ -24,13 +24,13 @@ pub struct WaiterName {
 
 pub type Promotion = (WaiterName, PriorityLevel);
 
-/// Removes `ended`, writes `current`, and returns all promotions. `caller` must be in the database of the URL.
-pub async fn sync_promotions(
+/// Removes `ended` and writes `current`. `caller` must be in the database of the URL.
+pub async fn write_promotions(
     caller: &LinkCaller,
     ended: &[WaiterName],
     current: &[Promotion],
     now_ms: u64,
-) -> Result<Vec<Promotion>> {
+) -> Result<()> {
     for waiter in ended {
         call(caller, &[b"HDEL", PROMOTIONS_KEY, &to_field(waiter)]).await?;
     }
@@ -41,6 +41,11 @@ pub async fn sync_promotions(
     if !current.is_empty() {
         call(caller, &[b"PEXPIRE", PROMOTIONS_KEY, PROMOTION_LIFETIME_MS.to_string().as_bytes()]).await?;
     }
+    Ok(())
+}
+
+/// Returns all promotions, and removes those that have expired. `caller` must be in the database of the URL.
+pub async fn read_promotions(caller: &LinkCaller, now_ms: u64) -> Result<Vec<Promotion>> {
     let mut promotions = Vec::new();
     for pair in call(caller, &[b"HGETALL", PROMOTIONS_KEY]).await?.as_array()?.chunks(2) {
         let [Reply::Text(field), Reply::Text(value)] = pair else { continue };

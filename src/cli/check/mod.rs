@@ -86,7 +86,7 @@ fn describe_outage(Outage { node, addresses, cause }: &Outage) -> (String, Vec<S
     let (name, advice) = match addresses.is_empty() {
         true => (
             "its Redis".to_owned(),
-            "the node names its upstream only after a login, which needs the upstream; give the --upstream or --config that it is started with",
+            "no login can be verified now, so the node names its upstream only on the loopback; run check there, or give the --upstream or --config that the node is started with",
         ),
         false => (
             addresses.join(", "),

@@ -31,7 +31,7 @@ pub(super) enum Subject {
 /// What a node says about the upstream that it cannot reach.
 pub(super) struct Outage {
     pub node: ServerTarget,
-    /// Empty if the node needs a login, which only the upstream can confirm.
+    /// Empty if the node is on another machine and needs a login, which only the upstream can confirm.
     pub addresses: Vec<String>,
     pub cause: String,
 }
@@ -74,8 +74,15 @@ pub(super) fn find_subject(sources: &ConfigSources, connect: &ConnectArgs) -> Cl
 fn read_outage(node: &ServerTarget) -> Option<Outage> {
     let reply = node.ask_health_in_outage(REPLY_TIMEOUT).ok()?;
     let Some(health) = NodeHealth::parse(&reply) else {
-        let cause = error_text(&reply)?.strip_prefix("UNAVAILABLE ")?.trim_end_matches("; try again").to_owned();
-        return Some(Outage { node: node.clone(), addresses: Vec::new(), cause });
+        let error = error_text(&reply)?;
+        let text = error.strip_prefix("UNAVAILABLE ")?.trim_end_matches("; try again");
+        let named = text.strip_suffix(')').and_then(|text| text.rsplit_once(" (upstream "));
+        let addresses = named.iter().flat_map(|(_, addresses)| addresses.split(", ")).map(str::to_owned).collect();
+        return Some(Outage {
+            node: node.clone(),
+            addresses,
+            cause: named.map_or(text, |(cause, _)| cause).to_owned(),
+        });
     };
     let unreachable = health.upstreams.into_iter().filter(|upstream| upstream.unreachable_ms.is_some());
     let addresses: Vec<String> = unreachable.map(|upstream| upstream.address).collect();

@@ -11,7 +11,7 @@ use super::transport::ServerTarget;
 
 /// The message that subcommands print when Lockgate is running but Redis is down.
 pub const UPSTREAM_DOWN_MESSAGE: &str = "Lockgate answers, but its upstream does not";
-/// A node that needs a login does not name its upstream during an outage, so `lockgate check` needs to be told.
+/// A node that needs a login does not name its upstream to other machines during an outage, so `lockgate check` needs to be told.
 const OUTAGE_ADVICE: &str = "the node's log and dashboard have the reason, and so has 'lockgate check' with the --config or \
                              --upstream that the node was started with";
 const UNREACHABLE_REPLY: &str = "UNAVAILABLE the upstream cannot be reached";

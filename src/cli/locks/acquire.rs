@@ -33,6 +33,8 @@ enum Answer {
     Cancelled,
     /// Another invocation under the same owner does this with the lock.
     Taken(&'static str),
+    /// The owner holds the lock, and nothing tells which invocation has got it.
+    InDoubt,
 }
 
 struct Connection {
@@ -60,11 +62,23 @@ pub(super) fn acquire(nodes: &[ServerTarget], request: &LockRequest, owner: &str
     let mut connection = Ok(acquisition.connect(&server).map_err(|error| fail(server.diagnose_error(&error)))?);
     let fence = loop {
         let asked_at = Instant::now();
-        let answer = connection.and_then(|mut connection| Ok((acquisition.ask(&mut connection)?, connection)));
+        let mut answer = connection.and_then(|mut connection| Ok((acquisition.ask(&mut connection)?, connection)));
         let is_over = Instant::now() >= deadline;
+        if let Ok((answer, connection)) = &mut answer
+            && (matches!(answer, Answer::Granted(_) | Answer::Cancelled)
+                || is_over && matches!(answer, Answer::Busy(_)))
+        {
+            acquisition.invocation.remove_signature(&mut connection.client);
+        }
         connection = match answer {
             Ok((Answer::Granted(fence), _)) => break fence,
             Ok((Answer::Cancelled, _)) => return Err(report_cancelled_wait(request)),
+            Ok((Answer::InDoubt, _)) => {
+                return Err(fail(format!(
+                    "'{owner}' holds '{key}', but a reply was lost, and the hold may be another invocation's; if no other job has \
+                     this --owner, free the lock with 'locks release'"
+                )));
+            }
             Ok((Answer::Taken(verb), _)) => {
                 return Err(fail(format!(
                     "another invocation already {verb} '{key}' under the owner '{owner}'; give each job its own --owner, \
@@ -125,10 +139,15 @@ impl Acquisition<'_> {
     fn request_unless_taken(&mut self, Connection { client, may_poll }: &mut Connection) -> io::Result<Option<Answer>> {
         let wait = match self.invocation.find_rival(client)? {
             Rival::Holds => return Ok(Some(Answer::Taken("holds"))),
+            Rival::MayHold => return Ok(Some(Answer::InDoubt)),
             Rival::Waits => return Ok(Some(Answer::Taken("waits for"))),
             // Two waiters would both be granted. A free lock has no waiter, so a single try is safe.
             Rival::MayWait => Duration::ZERO,
-            Rival::None => self.deadline.saturating_duration_since(Instant::now()),
+            Rival::None => {
+                let wait = self.deadline.saturating_duration_since(Instant::now());
+                self.invocation.sign(client, wait)?;
+                wait
+            }
         };
         let blocking_time = if *may_poll { Duration::ZERO } else { wait.min(BLOCKING_WAIT_MAX) };
         let mut words = self.request_words(if *may_poll { wait } else { blocking_time });
@@ -177,15 +196,10 @@ impl Acquisition<'_> {
                 Ok(Answer::Granted(fence))
             }
             ("failed", _) => answer_unless_error(lossy_text(&map_bytes(&outcome, "reason").unwrap_or_default())),
-            ("cancelled", _) if self.was_cancelled(client)? => Ok(Answer::Cancelled),
+            // A late copy of an unanswered request replaces its repeat.
+            ("cancelled", _) if !matches!(&*map_text(&outcome, "reason"), "replaced" | "off") => Ok(Answer::Cancelled),
             _ => Ok(Answer::Busy(None)),
         }
-    }
-
-    /// A wait also ends as cancelled if a later call of its owner has taken its position, or if the node's mode has become `off`.
-    fn was_cancelled(&self, client: &mut BlockingClient) -> io::Result<bool> {
-        let position = client.call(&[b"LOCK.POSITION", self.request.key.as_bytes(), self.owner.as_bytes()])?;
-        Ok(!matches!(position, Value::Int(_)) && map_text(&client.call(&[b"LOCK.HEALTH"])?, "mode") != "off")
     }
 }
 

@@ -73,7 +73,7 @@ impl<'a> DetectedLocks<'a> {
             while let Some(cursor) = next {
                 let (keys, next_cursor) = master.scan_keys(&cursor, &options)?.map_err(|error| anyhow!(error))?;
                 for key in self.keep_candidates(master, keys)? {
-                    if self.collection_holders(master, &key)?.iter().any(|holder| is_selected(holder)) {
+                    if self.may_have_holder(master, &key, &is_selected)? {
                         return Ok(Some(key));
                     }
                 }
@@ -97,13 +97,18 @@ impl<'a> DetectedLocks<'a> {
             .collect())
     }
 
-    /// Empty if the collection is data.
-    fn collection_holders(&self, master: &DirectConnection, key: &[u8]) -> anyhow::Result<Vec<Vec<u8>>> {
+    /// Whether the collection is a lock, and has a selected holder or more holders than are read.
+    fn may_have_holder(
+        &self,
+        master: &DirectConnection,
+        key: &[u8],
+        is_selected: impl Fn(&[u8]) -> bool,
+    ) -> anyhow::Result<bool> {
         let probe = block_on(ProbeRequest::new(key, [], PROBED_MEMBERS).run(&master.caller()))?;
         let is_declared = find_rule(self.rules, key).is_some_and(|rule| rule.fair && !rule.detects());
         let is_lock = (is_declared && LibraryProfile::holders(&probe).all(is_token))
             || LibraryProfile::of_key(&probe).is_some()
             || LibraryProfile::holders(&probe).any(|holder| self.has_string(key, holder, true));
-        Ok(LibraryProfile::holders(&probe).filter(|_| is_lock).map(<[u8]>::to_vec).collect())
+        Ok(is_lock && (probe.size as usize > PROBED_MEMBERS || LibraryProfile::holders(&probe).any(is_selected)))
     }
 }

@@ -40,7 +40,7 @@ impl DirectLocks<'_> {
         for name in keys {
             let connection = masters.master_for_key(name.as_bytes());
             let key = LockKey::new(connection.db, name.as_bytes());
-            let is_rule_key = is_lock_by_name(rules, &key.name) || self.is_detected_lock(&store, &key);
+            let is_rule_key = is_lock_by_name(rules, &key.name);
             match block_on(store.release(&connection.caller(), &key, None, None, &[], script_context(), is_rule_key)) {
                 Ok(freed) if freed.outcome == HolderOutcome::Applied => {
                     let record =
@@ -56,6 +56,11 @@ impl DirectLocks<'_> {
                     let _ = print(&format!("{}: freed; {owner} held it{next}\n", escape(name)));
                 }
                 Ok(_) => _ = print(&format!("{}: not held\n", escape(name))),
+                Err(_) if !is_rule_key && self.is_detected_lock(&store, &key) => {
+                    status = Err(fail(format!(
+                        "{name}: it is in a detected family, whose locks only a node can tell from data; use --connect"
+                    )))
+                }
                 Err(reason) => status = Err(fail(format!("{name}: {reason}"))),
             }
         }
@@ -80,8 +85,7 @@ impl DirectLocks<'_> {
     fn is_detected_lock(&self, store: &Store, key: &LockKey) -> bool {
         let read =
             || block_on(store.read_holder(&self.masters.master_for_key(&key.name).caller(), key, true)).ok().flatten();
-        find_rule(self.rules, &key.name).is_some()
-            && read().is_some_and(|held| self.detected.has_string(&key.name, &held.value, held.left_ms.is_some()))
+        read().is_some_and(|held| self.detected.has_string(&key.name, &held.value, held.left_ms.is_some()))
     }
 
     /// The holds in a string of which the scan has read the start.
@@ -256,8 +260,7 @@ impl HoldSource for DirectHolds<'_> {
         let listed_count = holds.len();
         holds.retain(|hold| hold.record.kind != LockKind::SetNx || is_lock_by_name(self.locks.rules, &hold.record.key));
         gaps.add((holds.len() < listed_count).then(|| {
-            "skipped the strings of detected families, which only a node can tell from data; use --connect, or name each key"
-                .to_owned()
+            "skipped the strings of detected families, which only a node can tell from data; use --connect".to_owned()
         }));
         Ok((holds, gaps))
     }

@@ -27,6 +27,7 @@ pub(super) fn print_history(node: &mut NodeLocks<'_>, options: &HistoryOptions) 
     let mut gaps = Gaps::default();
     gaps.add(missing);
     let Value::Array(entries) = &reply else { return Err(fail(unexpected_reply(&reply))) };
+    gaps.add(entries.iter().filter(|_| since_ms.is_some()).filter_map(describe_dropped));
     if options.json {
         return print_json(entries.iter().map(reply_to_json).collect()).and(gaps.report());
     }
@@ -88,6 +89,12 @@ fn describe_other_holder(event: &Value) -> String {
 fn describe_start(entry: &Value) -> Option<String> {
     let start_ms = map_u64(entry, "at").filter(|_| map_text(entry, "event") == "history_start")?;
     Some(format!("the history of node {} reaches back to {}\n", map_text(entry, "node"), format_utc(start_ms)))
+}
+
+fn describe_dropped(entry: &Value) -> Option<String> {
+    let is_dropped = map_text(entry, "event") == "history_start" && map_text(entry, "reason") == "dropped";
+    let start_ms = map_u64(entry, "at").filter(|_| is_dropped)?;
+    Some(format!("node {} has dropped its events before {}", map_text(entry, "node"), format_utc(start_ms)))
 }
 
 fn describe_missing(entry: &Value) -> Option<String> {

@@ -22,6 +22,9 @@ use lockgate_core::text::escape;
 
 /// `LOCK.LIST` reads only 4096 bytes of a value. A lock whose owner and metadata are shorter than this is certainly complete.
 const MAX_COMPLETE_LISTED_BYTES: usize = 2048;
+/// How many members of a library's hash or sorted set `LOCK.LIST` reads.
+const NAMED_MEMBERS_MAX: usize = 32;
+
 pub(super) struct NodeLocks<'a> {
     server: &'a ServerTarget,
     client: BlockingClient,
@@ -61,12 +64,12 @@ impl<'a> NodeLocks<'a> {
     }
 
     pub(super) fn for_each(&mut self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult<Gaps> {
-        self.scan(filter, visit, |_, lock, _| Ok(Some(lock)))
+        self.scan(filter, filter.owner.is_some(), visit, |_, lock, _| Ok(Some(lock)))
     }
 
     /// Visits the locks that `import` can write again, each with its whole value.
     pub(super) fn for_each_string(&mut self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult<Gaps> {
-        self.scan(filter, visit, |node, lock, gaps| {
+        self.scan(filter, filter.owner.is_some(), visit, |node, lock, gaps| {
             let LockRecord { key, owner, kind, .. } = &lock.record;
             let meta_len = match kind {
                 LockKind::Fenced { meta, .. } => meta.len(),
@@ -95,6 +98,7 @@ impl<'a> NodeLocks<'a> {
     fn scan(
         &mut self,
         filter: &LockFilter,
+        needs_all_holders: bool,
         visit: LockVisitor<'_>,
         prepare: impl Fn(&mut Self, ListedLock, &mut Gaps) -> CliResult<Option<ListedLock>>,
     ) -> CliResult<Gaps> {
@@ -113,6 +117,10 @@ impl<'a> NodeLocks<'a> {
                 if holds.first().is_none_or(|hold| !visited.insert(hold.record.key.clone())) {
                     continue;
                 }
+                if needs_all_holders && self.has_unnamed_holders(&holds[0]) {
+                    let key = table_cell(&holds[0].record.key);
+                    gaps.add([format!("'{key}' has more holders than the {NAMED_MEMBERS_MAX} that a node names")]);
+                }
                 for lock in holds.into_iter().filter_map(|hold| select_owners(hold, filter)) {
                     if let Some(Err(error)) = prepare(self, lock, &mut gaps)?.map(&mut *visit) {
                         return report_io_error(&error).map(|()| Gaps::default());
@@ -122,6 +130,16 @@ impl<'a> NodeLocks<'a> {
             next = next_cursor;
         }
         Ok(gaps)
+    }
+
+    /// Whether `lock` is a library's hash or sorted set that may have more members than the node has read.
+    fn has_unnamed_holders(&mut self, lock: &ListedLock) -> bool {
+        let is_small = |command: &[u8]| {
+            let size = self.client.call(&[command, &lock.record.key]);
+            matches!(size, Ok(Value::Int(size)) if size <= NAMED_MEMBERS_MAX as i64)
+        };
+        // One member is the lock's owner, and one can be a marker.
+        lock.other_owners.len() + 2 >= NAMED_MEMBERS_MAX && ![&b"HLEN"[..], b"ZCARD"].into_iter().any(is_small)
     }
 
     /// A page names a silent node only in its locks, and lacks those that only this node knows. A list with `NOSCAN` always names it.
@@ -212,14 +230,15 @@ impl HoldSource for NodeLocks<'_> {
 
     fn list_holds(&mut self, filter: &LockFilter) -> CliResult<(Vec<ListedLock>, Gaps)> {
         let mut holds = Vec::new();
-        let gaps = self.for_each(filter, &mut |mut lock| {
+        let mut visit = |mut lock: ListedLock| {
             for owner in std::mem::take(&mut lock.other_owners) {
                 let record = LockRecord { owner, ..lock.record.clone() };
                 holds.push(ListedLock { waiters: lock.waiters, ..record.into() });
             }
             holds.push(lock);
             Ok(())
-        })?;
+        };
+        let gaps = self.scan(filter, true, &mut visit, |_, lock, _| Ok(Some(lock)))?;
         Ok((holds, gaps))
     }
 

@@ -5,21 +5,30 @@
 //! request happen under a *turn*: a key beside the lock, which lasts for a few milliseconds. After a lost connection, an invocation knows
 //! its own hold by the name of its connections.
 //!
+//! That name dies with the node that has granted the lock, which is when a reply gets lost. So an invocation that has found no rival also
+//! leaves its name in a second key, the *signature*, until it has its answer. A hold without a name is its own only if that key still has
+//! its name: any invocation that has asked since has replaced it.
+//!
 //! The turn is set in a transaction, where no rule, freeze or statistic applies to it. A quorum refuses that without a rule, and closes the
 //! connection while its first master is down. The turn is then taken as a lock, which excludes the other form too.
+//! Such an invocation has no signature, and fails if it finds a hold without a name.
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use redis::Value;
 
-use crate::cli::client::{BlockingClient, error_text};
+use crate::cli::client::{BlockingClient, ValueExt, error_text};
 use crate::cli::direct::REPLY_TIMEOUT;
 use crate::cli::fields::{map_bytes, map_u64};
 
 /// How long the turn of an invocation that was killed holds up the next one.
 const TURN_LEASE: Duration = Duration::from_secs(5);
 const TURN_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// How long after the end of its wait an invocation may still read its signature.
+const SIGNATURE_GRACE: Duration = Duration::from_mins(1);
+/// How long the signature of an invocation that was killed stays behind at most.
+const SIGNATURE_LEASE_MAX: Duration = Duration::from_hours(24);
 const NO_RULE_ERROR: &str = "ERR no rule names";
 
 /// What was found of other invocations under the same owner.
@@ -27,6 +36,8 @@ const NO_RULE_ERROR: &str = "ERR no rule names";
 pub(super) enum Rival {
     None,
     Holds,
+    /// The owner has a hold that may be this invocation's or another's.
+    MayHold,
     Waits,
     /// One may wait on a node that did not answer.
     MayWait,
@@ -36,6 +47,8 @@ pub(super) struct Invocation<'a> {
     key: &'a str,
     owner: &'a str,
     turn_key: String,
+    signature_key: String,
+    has_signed: bool,
     /// The name of its connections, and the value of its turn. It is too short for a token, so no node detects the turn as a lock.
     name: String,
     is_turn_a_lock: bool,
@@ -49,7 +62,18 @@ impl<'a> Invocation<'a> {
     pub fn new(key: &'a str, owner: &'a str) -> Self {
         let turn_key = format!("{key}:acquiring:{owner}");
         let name = format!("acquire-{:07x}", fastrand::u32(..1 << 28));
-        Invocation { key, owner, turn_key, name, is_turn_a_lock: false, unanswered_count: 0, refusal: None }
+        let signature_key = format!("{turn_key}:asked");
+        Invocation {
+            key,
+            owner,
+            turn_key,
+            signature_key,
+            has_signed: false,
+            name,
+            is_turn_a_lock: false,
+            unanswered_count: 0,
+            refusal: None,
+        }
     }
 
     /// Whether another try can succeed where the last one has failed, even after the deadline.
@@ -57,7 +81,7 @@ impl<'a> Invocation<'a> {
         self.unanswered_count > 0 || self.is_turn_a_lock
     }
 
-    /// If that is refused, a retry cannot tell its own hold from another's, and says so.
+    /// If that is refused, a retry knows its own hold only by the signature.
     pub fn name_connection(&self, client: &mut BlockingClient) -> io::Result<()> {
         client.call(&[b"CLIENT", b"SETNAME", self.name.as_bytes()]).map(drop)
     }
@@ -91,15 +115,39 @@ impl<'a> Invocation<'a> {
         if self.is_turn_a_lock {
             return client.call(&[b"LOCK.ACQUIRE", key, name, b"TTL", lease_ms.as_bytes(), b"WITHTTL"]);
         }
-        let commands: [&[&[u8]]; 3] =
-            [&[b"MULTI"], &[b"SET", key, name, b"NX", b"PX", lease_ms.as_bytes()], &[b"EXEC"]];
-        let replies = client.pipeline(&commands, Instant::now() + REPLY_TIMEOUT)?;
-        // Without the permission for `MULTI`, the `SET` has run alone.
-        Ok(match (&replies[1], &replies[2]) {
-            (_, Value::Array(results)) if !results.is_empty() => results[0].clone(),
-            (Value::SimpleString(_), exec) => exec.clone(),
-            (set, _) => set.clone(),
-        })
+        call_in_transaction(client, &[b"SET", key, name, b"NX", b"PX", lease_ms.as_bytes()])
+    }
+
+    /// Notes that the owner's next hold is this invocation's. It must have the turn, and have found no rival.
+    pub fn sign(&mut self, client: &mut BlockingClient, wait: Duration) -> io::Result<()> {
+        if self.is_turn_a_lock {
+            return Ok(());
+        }
+        let lease_ms = (wait + SIGNATURE_GRACE).min(SIGNATURE_LEASE_MAX).as_millis().to_string();
+        let set = [b"SET", self.signature_key.as_bytes(), self.name.as_bytes(), b"PX", lease_ms.as_bytes()];
+        match error_text(&call_in_transaction(client, &set)?) {
+            Some(error) => self.note_refusal(error)?,
+            None => self.has_signed = true,
+        }
+        Ok(())
+    }
+
+    /// A signature that stays behind does no harm, and expires.
+    pub fn remove_signature(&self, client: &mut BlockingClient) {
+        if self.has_signed {
+            let _ = client.call(&[b"DEL", self.signature_key.as_bytes()]);
+        }
+    }
+
+    fn has_latest_signature(&mut self, client: &mut BlockingClient) -> io::Result<bool> {
+        if !self.has_signed {
+            return Ok(false);
+        }
+        let reply = client.call(&[b"GET", self.signature_key.as_bytes()])?;
+        match error_text(&reply) {
+            Some(error) => self.note_refusal(error).map(|()| false),
+            None => Ok(reply.as_bytes() == Some(self.name.as_bytes())),
+        }
     }
 
     /// A turn that is nearly over is left to expire, because it could be another's by the time of the `DEL`. So is one after an error.
@@ -119,25 +167,28 @@ impl<'a> Invocation<'a> {
         let holders = self.list(client, &[b"LOCK.HOLDERS", self.key.as_bytes(), b"OWNER", self.owner.as_bytes()])?;
         // A `SET NX` lock has no fence, and is never granted to the owner that has its value.
         let hold = holders.iter().find(|holder| map_u64(holder, "fence").is_some());
-        if hold.is_some_and(|hold| client_name(hold).is_none()) {
-            self.refusal.get_or_insert_with(|| "a reply was lost, and no node knows the client of the hold".to_owned());
+        let is_owners = |entry: &&Value| map_bytes(entry, "owner").as_deref() == Some(self.owner.as_bytes());
+        let wait = waiters.iter().find(is_owners);
+        if let Some(hold) = hold.filter(is_owners)
+            && !self.is_own(client, hold)?
+        {
+            let is_certain = self.unanswered_count == 0 || client_name(hold).is_some();
+            return Ok(if is_certain { Rival::Holds } else { Rival::MayHold });
         }
-        Ok(if hold.is_some_and(|hold| self.is_rival(hold)) {
-            Rival::Holds
-        } else if waiters.iter().any(|waiter| self.is_rival(waiter)) {
-            Rival::Waits
-        } else if waiters.iter().any(|waiter| map_bytes(waiter, "owner").is_none()) {
-            Rival::MayWait
-        } else {
-            Rival::None
+        Ok(match wait {
+            Some(wait) if !self.is_own(client, wait)? => Rival::Waits,
+            _ if waiters.iter().any(|waiter| map_bytes(waiter, "owner").is_none()) => Rival::MayWait,
+            _ => Rival::None,
         })
     }
 
-    /// The client of a hold is unknown after the node that granted it has died, which is when a reply gets lost.
-    fn is_rival(&self, entry: &Value) -> bool {
-        let has_other_name = client_name(entry).is_some_and(|name| name != self.name.as_bytes());
-        map_bytes(entry, "owner").as_deref() == Some(self.owner.as_bytes())
-            && (self.unanswered_count == 0 || has_other_name)
+    /// Whether a hold or wait of the owner certainly comes from this invocation.
+    fn is_own(&mut self, client: &mut BlockingClient, entry: &Value) -> io::Result<bool> {
+        match client_name(entry) {
+            _ if self.unanswered_count == 0 => Ok(false),
+            Some(name) => Ok(name == self.name.as_bytes()),
+            None => self.has_latest_signature(client),
+        }
     }
 
     fn list(&mut self, client: &mut BlockingClient, command: &[&[u8]]) -> io::Result<Vec<Value>> {
@@ -155,6 +206,17 @@ impl<'a> Invocation<'a> {
         self.refusal.get_or_insert(error);
         Ok(())
     }
+}
+
+fn call_in_transaction(client: &mut BlockingClient, command: &[&[u8]]) -> io::Result<Value> {
+    let commands: [&[&[u8]]; 3] = [&[b"MULTI"], command, &[b"EXEC"]];
+    let replies = client.pipeline(&commands, Instant::now() + REPLY_TIMEOUT)?;
+    // Without the permission for `MULTI`, the command has run alone.
+    Ok(match (&replies[1], &replies[2]) {
+        (_, Value::Array(results)) if !results.is_empty() => results[0].clone(),
+        (Value::SimpleString(_), exec) => exec.clone(),
+        (alone, _) => alone.clone(),
+    })
 }
 
 fn client_name(entry: &Value) -> Option<Vec<u8>> {

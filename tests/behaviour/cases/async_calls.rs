@@ -100,6 +100,8 @@ fn each_call_has_one_outcome_and_the_oldest_comes_first(fixture: &Fixture) {
     let found = outcomes(&mut client, 4);
     let expected = ["cancelled k repeated", "cancelled k cancelled", "cancelled k released", "timeout k late"];
     assert_eq!(found.iter().map(summary).collect::<Vec<_>>(), expected);
+    let reasons = [Reply::bulk("replaced"), Reply::bulk("command"), Reply::bulk("command"), Reply::Nil];
+    assert_eq!(found.iter().map(|outcome| outcome.field("reason")).collect::<Vec<_>>(), reasons);
     assert!(found.iter().all(|outcome| outcome.field("fence") == Reply::Nil && outcome.field("ttl") == Reply::Nil));
     let stats = client.run("LOCK.STATS");
     assert_eq!(["timeouts", "cancelled", "queue_depth"].map(|name| stats.field(name).int()), [1, 3, 1]);

@@ -35,7 +35,11 @@ fn a_direct_connection_finds_the_detected_locks_or_fails() {
     let force_all = ["force", "--match", "order:*", "--yes", "--fair", "*"];
     assert_incomplete(&locks(&fixture, &force_all, b""), "only a node can tell from data");
     assert_eq!(client.run("EXISTS order:2"), Reply::Int(1));
-    stdout_of(&locks(&fixture, &["force", "order:2", "--fair", "*"], b""));
+    assert_incomplete(&locks(&fixture, &["force", "order:2", "--fair", "*"], b""), "only a node can tell from data");
+    assert_eq!(client.run("EXISTS order:2"), Reply::Int(1));
+    client.acquires("order:4", TOKEN);
+    assert!(stdout_of(&locks(&fixture, &["force", "order:4", "--fair", "*"], b"")).contains("freed"));
+    stdout_of(&through(fixture.lockgate.addr(), &["force", "order:2"]));
     assert_eq!(["order:2", "order:3"].map(|key| client.run(&format!("EXISTS {key}"))), [Reply::Int(0), Reply::Int(1)]);
 }
 
@@ -82,4 +86,41 @@ fn an_answer_that_lacks_a_silent_node_is_a_failure() {
         assert_incomplete(&top.unwrap(), "node n1 did not answer");
     });
     nodes.resume(1);
+}
+
+#[test]
+fn a_force_that_cannot_see_all_holders_of_a_hash_says_so() {
+    let fixture = Fixture::with_config("lock_keys = [{ match = 'doc:*', fair = true }]");
+    let node = fixture.lockgate.addr();
+    let reader = |thread: u32| format!("6f1c0d6e-1111-4222-8333-94f5d0a1b2c3:{thread}");
+    let mut direct = fixture.direct_client();
+    direct.run("HSET doc:1 mode read");
+    (0..40).for_each(|thread| _ = direct.run(&format!("HSET doc:1 {} 1", reader(thread))));
+    direct.run("EXPIRE doc:1 600");
+    let last = reader(39);
+    stdout_of(&through(node, &["list"]));
+    assert_incomplete(&through(node, &["list", "--owner", &last]), "more holders");
+    assert_incomplete(&locks(&fixture, &["force", "--owner", &last, "--yes", "--fair", "doc:*"], b""), "'doc:1'");
+    let force_all = ["force", "--match", "doc:*", "--yes"];
+    assert_incomplete(&through(node, &force_all), "'doc:1' has more holders");
+    stdout_of(&through(node, &force_all));
+    assert_eq!(direct.run("EXISTS doc:1"), Reply::Int(0));
+}
+
+#[test]
+fn a_search_fails_if_its_events_were_dropped_but_not_if_the_node_has_started_later() {
+    let fixture = Fixture::with_config("history.memory = '4kb'");
+    let history =
+        |flags: &[&str]| through(fixture.lockgate.addr(), &[&["history", "k", "--count", "1000"], flags].concat());
+    let mut client = fixture.client();
+    let mut hold_once = || {
+        client.acquires("k", "ann");
+        client.releases("k", "ann");
+    };
+    hold_once();
+    assert!(stdout_of(&history(&["--since", "1h"])).contains("reaches back to"));
+    (0..100).for_each(|_| hold_once());
+    assert_incomplete(&history(&["--since", "1h"]), "has dropped its events before");
+    assert_incomplete(&history(&["--since", "1h", "--json"]), "has dropped its events before");
+    stdout_of(&history(&[]));
 }

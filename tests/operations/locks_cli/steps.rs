@@ -108,6 +108,51 @@ fn an_invocation_whose_grant_got_lost_knows_its_own_hold() {
     assert_eq!((code, printed), (0, format!("{}\n", ann.run("LOCK.INFO deploy").field("fence").int())));
 }
 
+/// Runs `before_crash` while bob's waiting invocation gets no reply, and then replaces its node. Returns how the invocation ends.
+fn acquire_through_crash(before_crash: impl FnOnce(&mut Deployment, &Relay)) -> (i32, String) {
+    let mut deployment = Deployment::start(Upstream::start(UpstreamKind::OneServer), 1, "");
+    let relay = Relay::start(deployment.nodes[0].addr());
+    let mut ann = deployment.nodes[0].wire();
+    ann.acquires("deploy", "ann");
+    let bob = start(relay.addr(), "acquire deploy --owner bob");
+    eventually("bob polls", || {
+        let is_waiting = ann.run("LOCK.POSITION deploy bob") == Reply::Int(1);
+        (is_waiting && ann.run("CLIENT LIST").text().contains("cmd=lock.poll")).then_some(())
+    });
+    relay.set(Direction::FromTarget, Flow::Discard);
+    before_crash(&mut deployment, &relay);
+    deployment.restart_node(0);
+    assert_eq!(deployment.nodes[0].wire().run("LOCK.INFO deploy").field("client_name"), Reply::Nil);
+    relay.set_target(deployment.nodes[0].addr());
+    relay.cut();
+    relay.heal();
+    finish(bob)
+}
+
+#[test]
+fn after_a_crash_an_invocation_knows_its_own_hold() {
+    let (code, printed) = acquire_through_crash(|deployment, _| {
+        let mut ann = deployment.nodes[0].wire();
+        ann.releases("deploy", "ann");
+        eventually("bob has the lock", || {
+            (ann.run("LOCK.INFO deploy").field("owner") == Reply::bulk("bob")).then_some(())
+        });
+    });
+    assert!(code == 0 && printed.trim().parse::<u64>().is_ok(), "{printed}");
+}
+
+#[test]
+fn after_a_crash_an_invocation_does_not_take_the_hold_of_another() {
+    let (code, printed) = acquire_through_crash(|deployment, relay| {
+        relay.cut();
+        let mut ann = deployment.nodes[0].wire();
+        eventually("bob has left", || (ann.run("LOCK.POSITION deploy bob") == Reply::Nil).then_some(()));
+        ann.releases("deploy", "ann");
+        assert_eq!(finish(start(deployment.nodes[0].addr(), "acquire deploy --owner bob")).0, 0);
+    });
+    assert!(code == 1 && printed.contains("may be another invocation's"), "{printed}");
+}
+
 #[test]
 fn a_quorum_grants_without_a_rule_and_without_its_first_master() {
     let mut deployment = Deployment::start(Upstream::start(UpstreamKind::Quorum), 1, "");

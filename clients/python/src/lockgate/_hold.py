@@ -26,8 +26,6 @@ _LEADER_RENEWAL_PART = 1 / 5
 _RENEWAL_INTERVAL_MAX_S = 5
 # How long after its wait a call is still retried, so that a single try survives a stale connection.
 _RETRY_GRACE_S = 0.5
-# How long a node may take to run a request whose connection has closed. It then displaces its repeat, which looks like LOCK.CANCEL.
-_LATE_COPY_S = 5
 # A shorter hold costs no poll.
 _WATCH_DELAY_S = 0.02
 _ORPHAN_CHECK_INTERVAL_S = 1
@@ -88,7 +86,6 @@ class Hold:
         self._outcome: Outcome | None = None
         self._lost_outcome: Outcome | None = None
         self._has_unanswered_request = False
-        self._late_copy_until = -math.inf
         # The holds that have passed the lock to this one, or have tried to.
         self._predecessors: list[Hold] = []
         self._has_missed_turn = False
@@ -240,10 +237,8 @@ class Hold:
         wait = (b"WAIT", b"%d" % wait_ms, b"ASYNC") if wait_ms > 0 else ()
         self._outcome = self._lost_outcome = None
         lease = self.request.to_lease_options(self._max_hold.time_left_s(sent_at))
-        reply = None
         try:
-            reply = yield from self._home.call_for_lease((b"LOCK.ACQUIRE", *self.name, *lease, *self.request.options, *wait))
-            fence, lease_ms = reply
+            fence, lease_ms = yield from self._home.call_for_lease((b"LOCK.ACQUIRE", *self.name, *lease, *self.request.options, *wait))
             if fence is None:
                 return False
             if fence:
@@ -256,10 +251,8 @@ class Hold:
                 return True
             # The lease may be nearly over, so work starts only on a new one.
             return (yield from self._renew(self._home)) or (yield from self._ask(connection))
-        except UnavailableError as error:
+        except UnavailableError:
             self._has_unanswered_request = True
-            if reply is None and error.code is None:
-                self._late_copy_until = self._now() + _LATE_COPY_S
             raise
 
     def _await_grant(self, connection: Connection, sent_at: float) -> Steps[bool]:
@@ -270,8 +263,8 @@ class Hold:
             self._local_queues.leave(self.key.stored, self)
         if outcome.event == b"failed":
             raise from_reply(outcome.reason)
-        is_cancelled = outcome.event == b"cancelled" and self._now() >= self._late_copy_until
-        if is_cancelled and self._is("waiting") and not (yield from self._home.is_queuing_off()):
+        # A request whose connection has closed can run late, and then replaces its repeat.
+        if outcome.event == b"cancelled" and outcome.reason not in ("replaced", "off") and self._is("waiting"):
             raise LockCancelledError(f"the wait for {self.key} was cancelled")
         if outcome.event != b"granted":
             return False

@@ -5,8 +5,8 @@ from collections.abc import Generator
 from typing import Any, NamedTuple
 
 from ._connection import STALL_S, Connection, Listener
-from ._errors import LockError, UnavailableError, from_client, from_reply
-from ._resp import Command, ErrorReply, to_map
+from ._errors import UnavailableError, from_client, from_reply
+from ._resp import Command, ErrorReply
 from ._session import Session
 
 type Steps[T] = Generator[float, None, T]
@@ -96,11 +96,3 @@ class Link:
         """Sends `LOCK.ACQUIRE` or `LOCK.EXTEND`, and learns the lease in the same round trip, because the server may have capped it."""
         reply = yield from self.call((*command, b"WITHTTL"), may_abandon=may_abandon)
         return LeaseReply(*reply) if isinstance(reply, list) else LeaseReply(reply)
-
-    def is_queuing_off(self) -> Steps[bool]:
-        """Whether the node is in the mode `off`, in which it ends every wait as `LOCK.CANCEL` does."""
-        try:
-            health = yield from self.call((b"LOCK.HEALTH",))
-        except LockError:
-            return False
-        return to_map(health).get(b"mode") == b"off"

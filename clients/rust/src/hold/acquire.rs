@@ -16,8 +16,6 @@ use crate::session::RETRY_DELAY;
 
 /// How long after its wait a call is still retried, so that a single try survives a stale connection.
 const RETRY_GRACE: Duration = Duration::from_millis(500);
-/// How long a node may take to run a request whose connection has closed.
-const LATE_COPY_TIME: Duration = Duration::from_secs(5);
 const WAIT_MAX: Duration = Duration::from_hours(24);
 /// A call that blocks its connection returns before the node could be taken for silent.
 const BLOCKING_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -30,13 +28,11 @@ pub(super) struct Wait<'a> {
     pub fence: Option<u64>,
     /// A request has had an unknown outcome, and may have been granted.
     pub is_in_doubt: bool,
-    /// When a request last got no reply, and so may still run.
-    unanswered_at: Option<Instant>,
 }
 
 impl<'a> Wait<'a> {
     pub fn new(hold: &'a Hold, link: &'a mut Link, deadline: Option<Instant>) -> Self {
-        Wait { hold, link, deadline, fence: None, is_in_doubt: false, unanswered_at: None }
+        Wait { hold, link, deadline, fence: None, is_in_doubt: false }
     }
 
     pub async fn run(&mut self) -> Result<Lease, Error> {
@@ -50,8 +46,6 @@ impl<'a> Wait<'a> {
                 Ok(Some(lease)) => return Ok(lease),
                 Err(error) if error.is_transient() => {
                     self.is_in_doubt |= self.link.sent_count > sent_before;
-                    // An earlier copy can still wait on the connection that is asked next, and is then displaced by the new request.
-                    self.unanswered_at = self.unanswered_at.map(|_| Instant::now());
                     if is_past(RETRY_GRACE) {
                         return Err(error);
                     }
@@ -127,10 +121,7 @@ impl<'a> Wait<'a> {
             false => self.link.call(command, NODE_PATIENCE).await,
         };
         let reply_count = usize::from(reply.as_ref().map_or_else(|error| error.code().is_some(), |_| true));
-        if self.link.sent_count > sent_before + reply_count {
-            self.is_in_doubt = true;
-            self.unanswered_at = Some(Instant::now());
-        }
+        self.is_in_doubt |= self.link.sent_count > sent_before + reply_count;
         reply.map(Some)
     }
 
@@ -149,13 +140,12 @@ impl<'a> Wait<'a> {
         };
         let Ok(Some(Reply { value, sent_at, .. })) = &reply else {
             self.is_in_doubt |= reply.is_ok();
-            self.unanswered_at = Some(Instant::now());
             connection.close();
             return reply;
         };
         // The reply to a cancelled wait differs from that to a timeout only in its time.
         let is_early = *value == Value::Nil && sent_at.elapsed() < wait.mul_f64(0.99);
-        if is_early && self.is_cancelled(&connection).await {
+        if is_early && self.is_blocking_call_cancelled(&connection).await {
             return Err(Error::cancelled(&self.hold.key));
         }
         reply
@@ -177,29 +167,29 @@ impl<'a> Wait<'a> {
                 self.hold.session.report_failure(&outcome.connection, &error);
                 Err(error)
             }
-            ("cancelled", _) if self.hold.has_users() && self.is_cancelled(&outcome.connection).await => {
+            ("cancelled", _) if self.hold.has_users() && self.is_cancelled(&outcome.reason) => {
                 Err(Error::cancelled(&self.hold.key))
             }
             _ => Ok(None),
         }
     }
 
-    /// Whether it was `LOCK.CANCEL` that has ended the wait early.
-    async fn is_cancelled(&mut self, connection: &Arc<Connection>) -> bool {
-        if self.may_be_displaced() || self.is_queuing_off(connection).await {
-            return false;
-        }
-        if self.unanswered_at.is_none() {
-            return true;
-        }
-        // A copy can join the queue long after it was sent. It then waits or holds the lock, whereas `LOCK.CANCEL` ends all copies.
-        let position = self.link.send(connection, self.hold.command("LOCK.POSITION")).await;
-        position.is_ok_and(|position| position.value == Value::Nil)
+    /// Only a copy of the own request is a reason to go on after the wait was replaced. Two calls with one owner would take turns for ever.
+    fn is_cancelled(&self, reason: &str) -> bool {
+        reason != "off" && !(reason == "replaced" && self.is_in_doubt)
     }
 
-    /// A copy of the request that runs later takes over its place in the queue, which looks like `LOCK.CANCEL`.
-    fn may_be_displaced(&self) -> bool {
-        self.link.has_stragglers() || self.unanswered_at.is_some_and(|at| at.elapsed() < LATE_COPY_TIME)
+    /// Whether it was `LOCK.CANCEL` that has ended a blocking call early. Its reply has no reason.
+    async fn is_blocking_call_cancelled(&mut self, connection: &Arc<Connection>) -> bool {
+        if self.is_queuing_off(connection).await {
+            return false;
+        }
+        if !self.is_in_doubt {
+            return true;
+        }
+        // A late copy of the request waits or holds the lock, whereas `LOCK.CANCEL` ends all copies.
+        let position = self.link.send(connection, self.hold.command("LOCK.POSITION")).await;
+        position.is_ok_and(|position| position.value == Value::Nil)
     }
 
     /// Leaves the queue, and follows the request to its outcome, because that may be a grant.

@@ -21,6 +21,7 @@ use lockgate_node::peers::response::{ListedWaiter, WaiterList};
 use lockgate_node::peers::{OrEmpty, RPC_RESPONSE_BYTES_MAX, Rows, RpcResponses, query, take_up_to_bytes};
 use lockgate_node::reply::{CallResult, LockReply, array, bulk, integer};
 use lockgate_store::StoreError;
+use lockgate_store::promotions::WaiterName;
 
 use super::clients::client_fields;
 use super::local_waiters::LocalWaiters;
@@ -47,17 +48,7 @@ impl WaiterCommands {
         if self.is_current_holder(&ctx.client_link, &key, &owner).await? {
             return Ok(LockReply::Integer(0));
         }
-        let mut rank = self.local_waiters.rank_of(&key, owner.as_bytes());
-        let mut silent = Vec::new();
-        if rank.is_none() {
-            let responses = self
-                .node
-                .rpc
-                .query_all(query::RankOfWaiter { key: key.clone(), owner: owner.as_bytes().to_vec() })
-                .await;
-            rank = best_waiter_rank(&responses);
-            silent = responses.silent_peers;
-        }
+        let (rank, silent) = self.find_rank(&key, &owner).await;
         if let Some(rank) = rank {
             return Ok(integer(self.position_across_nodes(&key, rank, &silent).await));
         }
@@ -67,6 +58,16 @@ impl WaiterCommands {
         } else {
             LockReply::Nil
         })
+    }
+
+    /// The rank of the owner's wait on any node, and the nodes that were asked and did not answer.
+    async fn find_rank(&self, key: &LockKey, owner: &OwnerId) -> (Option<WaiterRank>, Vec<Arc<str>>) {
+        if let Some(rank) = self.local_waiters.rank_of(key, owner.as_bytes()) {
+            return (Some(rank), Vec::new());
+        }
+        let request = query::RankOfWaiter { key: key.clone(), owner: owner.as_bytes().to_vec() };
+        let responses = self.node.rpc.query_all(request).await;
+        (best_waiter_rank(&responses), responses.silent_peers)
     }
 
     /// Whether `owner` holds the lock. A claim (a short reservation for a waiter) does not count.
@@ -94,6 +95,8 @@ impl WaiterCommands {
     }
 
     /// `LOCK.PROMOTE`: the waiter's new position, or nil if the owner is not waiting.
+    ///
+    /// The promotion is stored first. Otherwise the waiter could be granted, and its node could remove the promotion, before that write.
     pub async fn promote(
         &self,
         ctx: &RequestContext,
@@ -102,14 +105,26 @@ impl WaiterCommands {
         level: PriorityLevel,
     ) -> CallResult {
         self.reader.read_lock(&ctx.client_link, &key, LockAccess::Update).await?;
+        if self.find_rank(&key, &owner).await == (None, Vec::new()) {
+            return Ok(LockReply::Nil);
+        }
+        let waiter = WaiterName { key: key.clone(), owner: owner.clone() };
+        let stored = self.promotions.store(waiter.clone(), Some(level), &ctx.service_link).await;
         let mut rank = self.promote_local_waiter(&key, owner.as_bytes(), level, || ctx.service_link.clone());
         let request = query::PromoteWaiter { key: key.clone(), owner: owner.as_bytes().to_vec(), level };
         let responses = self.node.rpc.query_all(request).await;
         rank = [rank, best_waiter_rank(&responses)].into_iter().flatten().min();
         match (rank, responses.silent_peers.first()) {
-            (Some(rank), _) => Ok(integer(self.position_across_nodes(&key, rank, &responses.silent_peers).await)),
+            (Some(rank), _) => {
+                stored.map_err(|error| LockError::PromotionNotStored(error.to_string()))?;
+                Ok(integer(self.position_across_nodes(&key, rank, &responses.silent_peers).await))
+            }
             (None, Some(node)) => Err(LockError::PeerSilent { node: node.clone(), effect: "the waiter was promoted" }),
-            (None, None) => Ok(LockReply::Nil),
+            (None, None) => {
+                // It expires if this fails.
+                let _ = self.promotions.store(waiter, None, &ctx.service_link).await;
+                Ok(LockReply::Nil)
+            }
         }
     }
 

@@ -404,7 +404,7 @@ impl SetNxCall<'_> {
                 Ok(false)
             }
             // Shutdown also gives nil, because a lock library then retries, and reaches another node.
-            AcquireResult::NotGranted | AcquireResult::ShuttingDown => Ok(false),
+            AcquireResult::NotGranted | AcquireResult::Replaced | AcquireResult::ShuttingDown => Ok(false),
             AcquireResult::Superseded { .. } | AcquireResult::LookAgain => {
                 unreachable!("a SET NX has no version and no alternative")
             }

@@ -285,7 +285,7 @@ impl AcquireCall<'_> {
             }
             AcquireResult::LookAgain => unreachable!("`LOCK.ACQUIREANY` handles this answer of its alternatives"),
             // Without a shutdown, `ShuttingDown` means that a mode change disabled waiting. The client gets nil, as for a timeout.
-            AcquireResult::NotGranted | AcquireResult::ShuttingDown => Ok(LockReply::Nil),
+            AcquireResult::NotGranted | AcquireResult::Replaced | AcquireResult::ShuttingDown => Ok(LockReply::Nil),
             AcquireResult::QueueFull { waiting } => Err(LockError::QueueFull { key: key.clone(), waiting }),
             AcquireResult::Failed(line) => Err(LockError::Relayed(line.to_string())),
             AcquireResult::NotSent(why) | AcquireResult::Unavailable(why) => {

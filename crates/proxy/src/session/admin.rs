@@ -120,7 +120,7 @@ impl AdminSession {
             return Err(String::from_utf8_lossy(&refusal.error_text).into_owned());
         }
         let request = LockRequest::parse(argv).map_err(|error| error.to_string())?;
-        check_lock_permission(&self.auth, argv[0], &request).await.map_err(SerialError::into_text)?;
+        check_lock_permission(&self.auth, argv[0], &request, |reason| reason).await.map_err(SerialError::into_text)?;
         Ok(request)
     }
 

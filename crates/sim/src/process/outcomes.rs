@@ -55,7 +55,7 @@ fn parse_outcome(map: &Reply) -> Option<PolledOutcome> {
             Event::Granted { fence: fence.unsigned_abs(), ttl_ms: ttl_ms.unsigned_abs() }
         }
         (b"timeout", Reply::Nil, Reply::Nil, Reply::Nil) => Event::Timeout,
-        (b"cancelled", Reply::Nil, Reply::Nil, Reply::Nil) => Event::Cancelled,
+        (b"cancelled", Reply::Nil, Reply::Nil, Reply::Bytes(_)) => Event::Cancelled,
         (b"failed", Reply::Nil, Reply::Nil, Reply::Bytes(reason)) => {
             Event::Failed(String::from_utf8_lossy(reason).into())
         }

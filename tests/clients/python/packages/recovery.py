@@ -113,13 +113,16 @@ class Recovery:
             raise Failure(f"{count} of {len(holders)} locks are renewed; held: {self.node.call('LOCK.LIST', 0)}") from failure
 
     def a_cancellation_right_after_a_kill_of_the_node_ends_a_wait(self) -> None:
-        """Each driver has no other call. A request that is held up behind one is sent again, and its copy can look like a cancellation."""
         for driver in self.drivers:
             self._take_as_rival(f"cancelled:{driver.library}")
+            self._take_as_rival(f"unanswered:{driver.library}")
         cancelled = self._queue("cancelled")
-        # These grants show that the waiting calls have got their first reply.
-        end_all(self._hold("answered"))
-        self.node.kill()
+        with self.node.frozen():
+            cancelled += self._start("unanswered")
+            # A driver serves its requests in order, so this refusal follows the start of the call that gets no reply.
+            for block in self._start("invalid", max_hold=0):
+                block.expect_end("ValueError")
+            self.node.kill()
         self.node.start()
         for waiter in cancelled:
             self.node.await_waiters(waiter.key, 1)

@@ -17,15 +17,23 @@ pub(super) fn history_reply(events: &[(Arc<[u8]>, HistoryEntry)], gaps: &Gaps, f
         (is_cut_short && since_us < start.since_us)
             || events.last().is_some_and(|(_, oldest)| oldest.at_us.max(since_us) < start.since_us)
     };
-    let start = gaps.starts.iter().filter(is_incomplete).max_by_key(|(_, start)| start.since_us);
-    let start = start.map(|(node, start)| event_fields("history_start", Some(start.since_us), node, None));
+    let mut starts: Vec<_> = gaps.starts.iter().filter(is_incomplete).collect();
+    starts.sort_by_key(|(_, start)| start.since_us);
+    let latest = starts.pop();
+    // A node that has started later must not hide that another has dropped events.
+    let hidden = starts.into_iter().rfind(|(_, start)| start.has_dropped_events);
+    let hidden = hidden.filter(|_| latest.is_some_and(|(_, start)| !start.has_dropped_events));
+    let start = latest.into_iter().chain(hidden).map(|(node, start)| {
+        let reason = if start.has_dropped_events { "dropped" } else { "started" };
+        [event_fields("history_start", Some(start.since_us), node, None), vec![("reason", bulk(reason))]].concat()
+    });
     let missing = gaps.missing.iter().map(|(node, gap)| {
         [event_fields("history_missing", None, node, None), vec![("reason", bulk(gap.reason()))]].concat()
     });
     let events = events.iter().map(|(name, entry)| {
         (bulk(name), event_fields(entry.kind.name(), Some(entry.at_us), &entry.node, Some(entry)))
     });
-    let notices = start.into_iter().chain(missing).map(|fields| (LockReply::Nil, fields));
+    let notices = start.chain(missing).map(|fields| (LockReply::Nil, fields));
     array(events.chain(notices).map(|(key, mut fields)| {
         fields.extend(filter.is_glob.then_some(("key", key)));
         LockReply::Map(fields)

@@ -82,7 +82,8 @@ pub enum Progress {
 pub enum CallEnd {
     Granted(RecordedGrant),
     TimedOut,
-    Cancelled,
+    /// Has the `reason` of the outcome.
+    Cancelled(&'static str),
     Failed(Box<LockError>),
 }
 
@@ -196,7 +197,9 @@ impl AsyncCall {
                 CallEnd::Granted(RecordedGrant { grant, is_new, lease_ms, earliest_start, first_lease })
             }
             _ if deadline.is_none_or(|deadline| now >= deadline) => CallEnd::TimedOut,
-            _ => CallEnd::Cancelled,
+            (_, Some(AcquireResult::Replaced)) => CallEnd::Cancelled("replaced"),
+            (_, Some(AcquireResult::ShuttingDown)) => CallEnd::Cancelled("off"),
+            _ => CallEnd::Cancelled("command"),
         }
     }
 

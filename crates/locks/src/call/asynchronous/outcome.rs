@@ -42,7 +42,8 @@ impl Outcome {
                 let (event, granted, reason) = match end {
                     Some(CallEnd::Granted(granted)) => ("granted", Some(granted), None),
                     Some(CallEnd::TimedOut) => ("timeout", None, None),
-                    Some(CallEnd::Cancelled) | None => ("cancelled", None, None),
+                    Some(CallEnd::Cancelled(reason)) => ("cancelled", None, Some(reason.to_owned())),
+                    None => unreachable!("only its delivery takes a call's end"),
                     Some(CallEnd::Failed(error)) => ("failed", None, Some(error.to_string())),
                 };
                 let fence = granted.as_ref().map(|granted| granted.grant.fence);

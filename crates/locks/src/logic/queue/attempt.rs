@@ -245,7 +245,9 @@ impl WaitQueue {
         let actor = &self.calls[id].request.caller;
         let position = self.calls.queued_position(actor);
         for older in self.calls.pending_calls_of(actor).into_iter().take_while(|older| *older != id) {
-            self.reject(older, AcquireResult::NotGranted, now);
+            let answer =
+                if self.calls[older].is_set_nx() { AcquireResult::NotGranted } else { AcquireResult::Replaced };
+            self.reject(older, answer, now);
         }
         position
     }

@@ -287,6 +287,8 @@ pub enum AcquireResult {
     },
     /// The client gets nil.
     NotGranted,
+    /// A newer call of the same owner has taken this call's position. The client gets nil.
+    Replaced,
     /// The key already has the maximum number of waiters.
     QueueFull { waiting: usize },
     /// A call with this higher version has asked for the lock.

@@ -92,7 +92,7 @@ impl Scenario {
                 AcquireResult::Granted { grant, is_new, .. } => {
                     format!("{} has {}{}", name(&call), grant.fence.0, if is_new { "" } else { " still" })
                 }
-                AcquireResult::NotGranted => format!("{} gets nil", name(&call)),
+                AcquireResult::NotGranted | AcquireResult::Replaced => format!("{} gets nil", name(&call)),
                 AcquireResult::QueueFull { waiting } => format!("{} gets queue full at {waiting}", name(&call)),
                 AcquireResult::Superseded { highest } => format!("{} is superseded by {highest}", name(&call)),
                 AcquireResult::LookAgain => format!("{} looks again", name(&call)),

@@ -3,7 +3,7 @@
 use super::LockClient;
 use super::filter::LockCommandFilter;
 use super::observed::{Sender, read_around};
-use super::permissions::check_lock_permission;
+use super::permissions::{check_lock_permission, name_upstream};
 use super::poll::run_poll;
 use super::wait::run_lock_call_serially;
 use crate::session::commands::{lock_help_reply, run_lock_guard};
@@ -32,7 +32,8 @@ impl LockClient {
             return Err(SerialError::reply(UNKNOWN_USER_ERROR));
         }
         if required_permission(&request).is_some() {
-            conn.while_connected(Box::pin(check_lock_permission(&conn.auth, name, &request))).await??;
+            let check = check_lock_permission(&conn.auth, name, &request, |reason| name_upstream(conn, reason));
+            conn.while_connected(Box::pin(check)).await??;
         }
         let answer = match request {
             LockRequest::Engine(call) => Box::pin(self.call_lock_engine(conn, command, call)).await?,

@@ -1,7 +1,7 @@
 //! Checks the upstream's ACL for `LOCK.*` commands that have no key.
 
 use crate::session::auth::ProbeError;
-use crate::session::{SerialError, SerialResult, SessionAuth};
+use crate::session::{Connection, SerialError, SerialResult, SessionAuth};
 use crate::wire::error_reply;
 use lockgate_resp::commands::glob::CompiledGlob;
 use lockgate_resp::commands::lock_args::LockRequest;
@@ -13,8 +13,18 @@ const PATTERN_ERROR: &str = "NOPERM this pattern matches keys that this user may
 
 /// Asks the upstream whether the client may run `request`, which it has sent as the command `name`. During an outage the client gets an
 /// error, but stays connected.
-pub async fn check_lock_permission(auth: &SessionAuth, name: &[u8], request: &LockRequest) -> SerialResult {
-    let denial = find_upstream_denial(auth, name, request).await;
+pub async fn check_lock_permission(
+    auth: &SessionAuth,
+    name: &[u8],
+    request: &LockRequest,
+    describe_outage: impl FnOnce(String) -> String,
+) -> SerialResult {
+    let denial = find_upstream_denial(auth, name, request).await.map_err(|error| match error {
+        ProbeError::Call(CallError::Unavailable(reason)) => {
+            ProbeError::Call(CallError::Unavailable(describe_outage(reason)))
+        }
+        error => error,
+    });
     let Some(denial) = denial.map_err(|error| SerialError::Reply(error_reply(error.into_text())))? else {
         return Ok(());
     };
@@ -63,6 +73,17 @@ pub async fn find_missing_permission(
             failed_admin_probe(auth, needed.is_write).await?.map(|failed| needed.denial_without_command(name, failed))
         }
     })
+}
+
+/// No login can be verified during an outage. A client on this machine may learn the addresses all the same, as from the admin server.
+pub(super) fn name_upstream(conn: &Connection, reason: String) -> String {
+    let addresses = conn.worker().shared.startup_config.upstream.addresses();
+    let is_remote = conn.info().origin.peer_ip.is_some_and(|ip| !ip.is_loopback());
+    if is_remote || addresses.is_empty() {
+        return reason;
+    }
+    let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    format!("{reason} (upstream {})", addresses.join(", "))
 }
 
 /// `None` for an administrator, who may access all keys and run an administrative command.
