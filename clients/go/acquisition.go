@@ -42,7 +42,7 @@ func newAcquisition(ctx context.Context, l *Locks, parent *acquisition, r *reque
 	a.ctx, a.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
 	if parent == nil {
 		a.owner = newOwner(l.name)
-		a.isStandalone = len(r.keys) == 1 && r.mode.isExclusive() && !r.isLeadership
+		a.isStandalone = len(r.keys) == 1 && r.mode.isExclusive() && !r.isLeadership && !r.isAny
 	} else {
 		a.owner, a.enclosing = parent.owner, parent.listHeld()
 	}
@@ -60,8 +60,12 @@ func (a *acquisition) start(ctx context.Context) *Error {
 	if limit, ok := ctx.Deadline(); ok && limit.Before(deadline) {
 		deadline = limit
 	}
-	for _, key := range a.request.sortedKeys() {
-		if err := a.take(ctx, key, deadline); err != nil {
+	take, keys := a.take, a.request.sortedKeys()
+	if a.request.isAny {
+		take, keys = a.takeAny, a.request.keys[:1]
+	}
+	for _, key := range keys {
+		if err := take(ctx, key, deadline); err != nil {
 			return addDeadline(ctx, err).withKey(key)
 		}
 	}
@@ -95,6 +99,27 @@ func (a *acquisition) take(ctx context.Context, key string, deadline time.Time) 
 	a.holds = append(a.holds, h)
 	a.locks.startTask(ctx, h, own, deadline, a.isStandalone)
 	return a.awaitOutcome(ctx, h)
+}
+
+// takeAny asks for all keys of the request in one hold. The call has an owner of its own.
+func (a *acquisition) takeAny(ctx context.Context, firstKey string, deadline time.Time) *Error {
+	if err := a.findInterruption(ctx, nil); err != nil {
+		return err
+	}
+	// The release may have to name all of the keys, and must not end a nested lock.
+	a.owner.retire(a.request.keys)
+	h := newHold(a, firstKey, holdName{a.locks.prefix + firstKey, a.owner.name})
+	a.holds = append(a.holds, h)
+	a.locks.startTask(ctx, h, a.owner.enqueue(anyKey, nil), deadline, false)
+	return a.awaitOutcome(ctx, h)
+}
+
+// keys returns the keys of a call that has got its lock, in the order of the call.
+func (a *acquisition) keys() []string {
+	if a.request.isAny {
+		return []string{a.holds[0].key}
+	}
+	return a.request.keys
 }
 
 // awaitTurn waits until no other call of the owner has the key. A call that cannot or need not wait for that takes a new owner.
@@ -256,7 +281,7 @@ func (a *acquisition) findHold(key string) *hold {
 
 // endDropped ends a lock that nobody can release. The program may be at work all the same, and expect the lock to last for its TTL.
 func (a *acquisition) endDropped() {
-	key := a.request.keys[0]
+	key := a.keys()[0]
 	a.locks.warnOfMistake("a lock was dropped without a release, and ends after its TTL", "key", key, "ttl", a.request.ttl)
 	time.AfterFunc(a.request.ttl, func() {
 		a.lose(newLoss(key, "it was dropped without a release"))

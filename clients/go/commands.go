@@ -11,9 +11,11 @@ type leaseReply struct {
 	number int64
 	// It has a length only after a success.
 	lease lease
+	// The key that LOCK.ACQUIREANY has got.
+	key string
 }
 
-// leaseCall is a LOCK.ACQUIRE or LOCK.EXTEND that was sent. It learns the lease in the same round trip, because the server may have capped it.
+// leaseCall is an acquire or a LOCK.EXTEND that was sent. It learns the lease in the same round trip, because the server may have capped it.
 type leaseCall struct {
 	*call
 	connection *connection
@@ -46,6 +48,10 @@ func (sent *leaseCall) await(mayAbandon func(*call) bool) (leaseReply, *Error) {
 	case int64:
 		result.number = reply
 	case []any:
+		if len(reply) == 3 {
+			result.key, _ = reply[0].(string)
+			reply = reply[1:]
+		}
 		if len(reply) == 2 {
 			result.number, _ = reply[0].(int64)
 			leaseMs, _ := reply[1].(int64)

@@ -16,6 +16,8 @@ var (
 	ErrDeadlock = errors.New("lockgate: deadlock")
 	// ErrCanceled means that LOCK.CANCEL or [Locks.Close] has ended the wait.
 	ErrCanceled = errors.New("lockgate: the wait was canceled")
+	// ErrSuperseded means that a call with a higher version has asked for the lock. See [WithSupersede].
+	ErrSuperseded = errors.New("lockgate: the call is superseded")
 	// ErrLost means that the lock was lost before its release, so somebody else may have worked at the same time.
 	ErrLost = errors.New("lockgate: the lock is lost")
 	// ErrUnavailable means that Lockgate or its upstream did not serve the call before the wait ended.
@@ -79,6 +81,8 @@ func fromReply(text string) *Error {
 		err.causes = []error{ErrUnavailable}
 	case "DEADLOCK":
 		err.causes = []error{ErrDeadlock}
+	case "SUPERSEDED":
+		err.causes = []error{ErrSuperseded}
 	case "ERR":
 		if strings.HasPrefix(text, "ERR max number of clients") {
 			err.causes = []error{ErrUnavailable}

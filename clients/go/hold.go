@@ -11,7 +11,7 @@ const maxHoldReason = "it has reached its maximum hold time"
 
 // hold is the state of one key's lock that its callers see. A holdTask does its I/O.
 type hold struct {
-	// The key as the call has named it.
+	// The key as the call has named it. If the call asks for any of several keys, the task sets this and name at the grant.
 	key       string
 	name      holdName
 	request   *request
@@ -49,6 +49,14 @@ func newHold(user *acquisition, key string, name holdName) *hold {
 		settled: make(chan struct{}), ended: make(chan struct{}), finished: make(chan struct{}),
 		createdAt: time.Now(), outage: errUnanswered,
 	}
+}
+
+// listenerName is the name under which a connection delivers the hold's outcomes.
+func (h *hold) listenerName() holdName {
+	if h.request.isAny {
+		return holdName{anyKey, h.name.owner}
+	}
+	return h.name
 }
 
 func (h *hold) grant(fence int64, first lease) {

@@ -2,6 +2,7 @@ package lockgate
 
 import (
 	"strconv"
+	"strings"
 	"time"
 )
 
@@ -20,6 +21,8 @@ const (
 type holdTask struct {
 	hold     *hold
 	sessions sessions
+	// Goes before each key.
+	prefix string
 	// The end of the wait.
 	deadline time.Time
 	// Called last. Its argument says whether the owner's name can be used for the key again.
@@ -120,7 +123,11 @@ func (t *holdTask) ask() (bool, *Error) {
 }
 
 func (t *holdTask) sendRequest() *leaseCall {
-	command := t.command("LOCK.ACQUIRE", t.hold.request.arguments()...)
+	command := t.command("LOCK.ACQUIRE")
+	if t.hold.request.isAny {
+		command = t.commandForAllKeys("LOCK.ACQUIREANY")
+	}
+	command = append(command, t.hold.request.arguments()...)
 	if wait := min(time.Until(t.deadline), maxRequestWait); wait > 0 {
 		command = append(command, "WAIT", formatMilliseconds(wait), "ASYNC")
 	}
@@ -137,7 +144,7 @@ func (t *holdTask) request() (bool, *Error) {
 	reply, err := sent.await(neverAbandon)
 	t.recordReply(sent.call)
 	if reply.number > 0 {
-		t.recordGrant(reply.number, reply.lease)
+		t.recordGrant(reply.key, reply.number, reply.lease)
 	}
 	if err != nil {
 		return false, err
@@ -176,11 +183,15 @@ func (t *holdTask) awaitGrant(sentAt time.Time) (bool, *Error) {
 	if result.polledAt.After(sentAt) {
 		first.start = result.polledAt
 	}
-	t.recordGrant(result.fence, first)
+	t.recordGrant(result.key, result.fence, first)
 	return true, nil
 }
 
-func (t *holdTask) recordGrant(fence int64, first lease) {
+func (t *holdTask) recordGrant(key string, fence int64, first lease) {
+	if t.hold.request.isAny {
+		t.hold.key = strings.TrimPrefix(key, t.prefix)
+		t.hold.name.key = key
+	}
 	t.fence = fence
 	t.recordLease(t.home.connection, first, t.hold.request.longestHold())
 }
@@ -210,7 +221,7 @@ func (t *holdTask) callKind() callKind {
 }
 
 func (t *holdTask) awaitOutcome() (outcome, *Error) {
-	t.home.listeners.watch(t.hold.name)
+	t.home.listeners.watch(t.hold.listenerName())
 	ended := t.hold.ended
 	for {
 		select {
@@ -229,7 +240,10 @@ func (t *holdTask) awaitOutcome() (outcome, *Error) {
 }
 
 func (t *holdTask) sendRelease(used link) *call {
-	// An unanswered request may have got another fence.
+	// An unanswered request may have got another fence, or another key.
+	if t.hasUnansweredRequest && t.hold.request.isAny {
+		return used.send(t.callKind(), t.commandForAllKeys("LOCK.RELEASEALL"))
+	}
 	if t.hasUnansweredRequest {
 		return used.send(t.callKind(), t.command("LOCK.RELEASE"))
 	}
@@ -258,7 +272,7 @@ func (t *holdTask) release(wasHeld bool) {
 			replies, err = used.await(t.sentRelease, false)
 			t.recordReply(t.sentRelease)
 			t.sentRelease = nil
-			if wasHeld && (err.showsData() || isFirst && err == nil && replies[0] != int64(1)) {
+			if wasHeld && (err.showsData() || isFirst && err == nil && !isPositive(replies[0])) {
 				t.hold.lose("it was no longer held at its release")
 			}
 			isFirst = false
@@ -301,16 +315,29 @@ func (t *holdTask) homeSession() *session {
 
 // connect moves used to a connection of the session that is ready.
 func (t *holdTask) connect(used *link, through *session, preferred *connection, kind callKind) *Error {
-	through.move(used, t.hold.name, preferred, kind)
+	through.move(used, t.hold.listenerName(), preferred, kind)
 	return used.awaitReady()
 }
 
 func (t *holdTask) detach(used *link) {
 	if used.connection != nil {
-		used.detach(t.hold.name)
+		used.detach(t.hold.listenerName())
 	}
 }
 
 func (t *holdTask) command(name string, arguments ...string) []string {
 	return append([]string{name, t.hold.name.key, t.hold.name.owner}, arguments...)
+}
+
+func (t *holdTask) commandForAllKeys(name string) []string {
+	command := []string{name, strconv.Itoa(len(t.hold.request.keys))}
+	for _, key := range t.hold.request.keys {
+		command = append(command, t.prefix+key)
+	}
+	return append(command, t.hold.name.owner)
+}
+
+func isPositive(reply any) bool {
+	number, _ := reply.(int64)
+	return number > 0
 }

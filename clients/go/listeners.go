@@ -14,9 +14,13 @@ type holdName struct {
 	owner string
 }
 
+// anyKey is the key in the name of a listener that waits for any of several locks. No lock can have it.
+const anyKey = "lockgate:any"
+
 // outcome is an entry of a LOCK.POLL reply.
 type outcome struct {
 	event  string
+	key    string
 	fence  int64
 	ttl    time.Duration
 	reason string
@@ -97,9 +101,12 @@ func (l *listeners) deliver(entry resp.Map, polledAt time.Time) {
 	defer l.mu.Unlock()
 	target := l.byName[holdName{entry.Text("key"), entry.Text("owner")}]
 	if target == nil {
+		target = l.byName[holdName{anyKey, entry.Text("owner")}]
+	}
+	if target == nil {
 		return
 	}
-	delivered := outcome{entry.Text("event"), entry.Int("fence"), fromMilliseconds(entry.Int("ttl")), entry.Text("reason"), polledAt}
+	delivered := outcome{entry.Text("event"), entry.Text("key"), entry.Int("fence"), fromMilliseconds(entry.Int("ttl")), entry.Text("reason"), polledAt}
 	if delivered.event == "lost" {
 		offer(target.losses, delivered)
 	} else {

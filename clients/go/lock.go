@@ -11,7 +11,7 @@ import (
 
 // Lock is a lock that is held. It is renewed until [Lock.Release], and any goroutine can use it.
 //
-// With several keys, Key, Owner, Fence and Guard are those of the first that the call has named.
+// With several keys, Key, Owner, Fence and Guard are those of the first that the call has named, or of the one that it has got.
 type Lock struct {
 	acquisition *acquisition
 	first       *hold
@@ -20,7 +20,7 @@ type Lock struct {
 }
 
 func newLock(a *acquisition, waited time.Duration) *Lock {
-	l := &Lock{acquisition: a, first: a.findHold(a.request.keys[0]), waited: waited}
+	l := &Lock{acquisition: a, first: a.findHold(a.keys()[0]), waited: waited}
 	l.onDrop = runtime.AddCleanup(l, (*acquisition).endDropped, a)
 	return l
 }
@@ -43,7 +43,7 @@ func (l *Lock) Fence() int64 {
 // Fences returns the fence of each key, in the order of the call.
 func (l *Lock) Fences() []int64 {
 	var fences []int64
-	for _, key := range l.acquisition.request.keys {
+	for _, key := range l.acquisition.keys() {
 		fences = append(fences, l.acquisition.findHold(key).fence)
 	}
 	return fences

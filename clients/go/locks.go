@@ -82,6 +82,19 @@ func (l *Locks) AcquireAll(ctx context.Context, keys []string, options ...Option
 	return l.acquireAll(ctx, nil, keys, options)
 }
 
+// AcquireAny is like [Locks.Acquire], but gets the first of the keys that is free or becomes free. [Lock.Key] says which.
+func (l *Locks) AcquireAny(ctx context.Context, keys []string, options ...Option) (*Lock, error) {
+	r, err := newAnyRequest(keys, options)
+	if err != nil {
+		return nil, err
+	}
+	lock, err := l.acquire(ctx, nil, r)
+	if err != nil {
+		return nil, err
+	}
+	return lock, nil
+}
+
 // Do waits for the lock, calls work, and releases the lock, also after a panic. The context of work ends with ctx, or when the lock is lost.
 // Do returns the error of work, joined with one that matches [ErrLost] if the lock was lost meanwhile.
 func (l *Locks) Do(ctx context.Context, key string, work func(context.Context, *Lock) error, options ...Option) error {
@@ -102,7 +115,7 @@ func (l *Locks) Close() error {
 	held, holds := slices.Collect(maps.Keys(l.held)), maps.Clone(l.holds)
 	l.mu.Unlock()
 	for _, a := range held {
-		a.lose(newLoss(a.request.keys[0], closedReason))
+		a.lose(newLoss(a.keys()[0], closedReason))
 		for _, h := range a.holds {
 			delete(holds, h)
 		}
@@ -187,7 +200,7 @@ func (l *Locks) startTask(ctx context.Context, h *hold, own *turn, deadline time
 		close(h.finished)
 		return
 	}
-	task := &holdTask{hold: h, sessions: l.sessions, deadline: deadline}
+	task := &holdTask{hold: h, sessions: l.sessions, prefix: l.prefix, deadline: deadline}
 	task.onFinish = func(isNameReusable bool) {
 		own.leave(isNameReusable)
 		l.removeHold(task.hold)

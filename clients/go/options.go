@@ -2,6 +2,7 @@ package lockgate
 
 import (
 	"log/slog"
+	"strconv"
 	"time"
 )
 
@@ -58,6 +59,12 @@ func WithPermits(permits int) Option {
 // WithMeta sets a text that LOCK.INFO and LOCK.QUEUE show.
 func WithMeta(meta string) Option {
 	return func(r *request) { r.meta = meta }
+}
+
+// WithSupersede gives the call a version, such as a build number. It fails with [ErrSuperseded] when one with a higher version has asked
+// for the lock.
+func WithSupersede(version int64) Option {
+	return func(r *request) { r.version = strconv.FormatInt(version, 10) }
 }
 
 // WithEphemeral frees the lock as soon as this process dies. It is then also lost whenever its connection ends, as when its node restarts.

@@ -48,6 +48,15 @@ func newOwner(program string) *owner {
 	return &owner{program: program, name: newOwnerName(program), turns: map[string][]*turn{}, retiredKeys: map[string]bool{}}
 }
 
+// retire gives the later calls for these keys names of their own.
+func (o *owner) retire(keys []string) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for _, key := range keys {
+		o.retiredKeys[key] = true
+	}
+}
+
 func (o *owner) enqueue(key string, within []*hold) *turn {
 	added := &turn{owner: o, key: key, within: within, ready: make(chan struct{})}
 	o.mu.Lock()

@@ -52,7 +52,7 @@ func (t *holdTask) renewsAt() time.Time {
 
 // awaitRenewal reports whether a renewal is due. failure is that of the previous one.
 func (t *holdTask) awaitRenewal(failure *Error, suspicions <-chan struct{}) bool {
-	t.home.listeners.watch(t.hold.name)
+	t.home.listeners.watch(t.hold.listenerName())
 	delay, disconnected := time.Until(t.renewsAt()), t.home.ctx.Done()
 	if failure != nil {
 		delay = retryInterval

@@ -40,6 +40,10 @@ type request struct {
 	mode        mode
 	meta        string
 	isEphemeral bool
+	// The argument of SUPERSEDE, or empty.
+	version string
+	// The call asks for one of its keys, and not for all.
+	isAny bool
 	// The wait is a candidate's, which is no sign of trouble however long it lasts. The lock lasts only while this process renews it.
 	isLeadership bool
 }
@@ -67,10 +71,28 @@ func newCampaignRequest(key, value string, options []Option) (*request, *Error) 
 	if err != nil {
 		return nil, err
 	}
-	if r.wait != unlimited || r.mode != (mode{permits: 1}) || r.meta != "" {
-		return nil, newError("a campaign takes none of WithWait, WithShared, WithLimit, WithPermits and WithMeta", ErrInvalid).withKey(key)
+	if r.wait != unlimited || r.mode != (mode{permits: 1}) || r.meta != "" || r.version != "" {
+		return nil, newError("a campaign takes none of WithWait, WithShared, WithLimit, WithPermits, WithMeta and WithSupersede", ErrInvalid).withKey(key)
 	}
 	r.meta, r.isLeadership = value, true
+	return r, nil
+}
+
+func newAnyRequest(keys []string, options []Option) (*request, *Error) {
+	var distinct []string
+	for _, key := range keys {
+		if !slices.Contains(distinct, key) {
+			distinct = append(distinct, key)
+		}
+	}
+	r, err := newRequest(distinct, options)
+	if err != nil {
+		return nil, err
+	}
+	if r.mode != (mode{permits: 1}) || r.version != "" {
+		return nil, newError("AcquireAny takes none of WithShared, WithLimit, WithPermits and WithSupersede", ErrInvalid).withKey(keys[0])
+	}
+	r.isAny = true
 	return r, nil
 }
 
@@ -87,7 +109,7 @@ func (r *request) longestHold() time.Duration {
 // hasOptionsOf reports whether both requests ask for the same kind of lock.
 func (r *request) hasOptionsOf(other *request) bool {
 	return r.ttl == other.ttl && r.maxHold == other.maxHold && r.priority == other.priority && r.mode == other.mode &&
-		r.meta == other.meta && r.isEphemeral == other.isEphemeral && r.isLeadership == other.isLeadership
+		r.meta == other.meta && r.version == other.version && r.isEphemeral == other.isEphemeral && r.isLeadership == other.isLeadership
 }
 
 // sortedKeys returns each key once, in the order of its bytes, as in the other packages.
@@ -151,6 +173,9 @@ func (r *request) arguments() []string {
 	}
 	if r.meta != "" {
 		arguments = append(arguments, "META", r.meta)
+	}
+	if r.version != "" {
+		arguments = append(arguments, "SUPERSEDE", r.version)
 	}
 	if r.mode.isShared {
 		arguments = append(arguments, "SHARED")

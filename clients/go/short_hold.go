@@ -23,7 +23,7 @@ func (t *holdTask) start(ctx context.Context, stop <-chan struct{}) {
 	}
 	if sent.isGranted() {
 		if reply, _ := sent.await(neverAbandon); !reply.lease.isHalfOver(time.Now()) {
-			t.recordGrant(reply.number, reply.lease)
+			t.recordGrant(reply.key, reply.number, reply.lease)
 			t.keepLater()
 			return
 		}
@@ -34,7 +34,7 @@ func (t *holdTask) start(ctx context.Context, stop <-chan struct{}) {
 
 // attachAtOnce reports whether the hold's connection can take a command now.
 func (t *holdTask) attachAtOnce() bool {
-	t.homeSession().move(&t.home, t.hold.name, t.home.connection, t.callKind())
+	t.homeSession().move(&t.home, t.hold.listenerName(), t.home.connection, t.callKind())
 	return t.home.isReady() && t.home.failure() == nil
 }
 

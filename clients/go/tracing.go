@@ -18,8 +18,7 @@ func WithTracer(tracer Tracer) LocksOption {
 }
 
 func (l *Locks) takeWithSpans(ctx context.Context, parent *acquisition, r *request) (*Lock, *Error) {
-	key := l.prefix + r.keys[0]
-	endWait := l.tracer.Start(ctx, "lock.wait", key)
+	endWait := l.tracer.Start(ctx, "lock.wait", l.prefix+r.keys[0])
 	lock, err := l.take(ctx, parent, r)
 	switch {
 	case err == nil:
@@ -34,7 +33,7 @@ func (l *Locks) takeWithSpans(ctx context.Context, parent *acquisition, r *reque
 	// The function must not refer to the lock, which could then never be found dropped.
 	a, fence := lock.acquisition, lock.Fence()
 	endWait(fence, nil)
-	endHold := l.tracer.Start(ctx, "lock.hold", key)
+	endHold := l.tracer.Start(ctx, "lock.hold", lock.Key())
 	a.endSpan = sync.OnceFunc(func() {
 		if loss := a.findLoss(); loss != nil {
 			endHold(fence, loss)

@@ -52,9 +52,13 @@ pub(crate) enum Role {
 /// A hold's key and owner, under which the node reports its outcomes.
 pub(crate) type Name = Arc<(String, String)>;
 
+/// The key in the name of a hold that waits for any of several locks. No lock can have it.
+pub(crate) const ANY_KEY: &str = "lockgate:any";
+
 /// An entry of a `LOCK.POLL` reply.
 pub(crate) struct Outcome {
     pub event: String,
+    pub key: String,
     pub fence: Option<u64>,
     pub ttl: Duration,
     pub reason: String,
@@ -312,8 +316,8 @@ impl Connection {
                 let reason = text("reason");
                 let connection = self.clone();
                 self.deliver(
-                    (text("key"), text("owner")),
-                    Outcome { event, fence, ttl, reason, polled_at, connection },
+                    text("owner"),
+                    Outcome { event, key: text("key"), fence, ttl, reason, polled_at, connection },
                 );
             }
         }
@@ -336,15 +340,17 @@ impl Connection {
                 let polled_at = Instant::now();
                 let connection = self.clone();
                 let outcome =
-                    Outcome { event, fence: None, ttl: Duration::ZERO, reason: text(2), polled_at, connection };
-                self.deliver((text(0), text(1)), outcome);
+                    Outcome { event, key: text(0), fence: None, ttl: Duration::ZERO, reason: text(2), polled_at, connection };
+                self.deliver(text(1), outcome);
             }
         }
         io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection").into()
     }
 
-    fn deliver(&self, name: (String, String), outcome: Outcome) {
-        if let Some((mailbox, _)) = self.state.lock().mailboxes.get(&name) {
+    fn deliver(&self, owner: String, outcome: Outcome) {
+        let state = self.state.lock();
+        let name = (outcome.key.clone(), owner);
+        if let Some((mailbox, _)) = state.mailboxes.get(&name).or_else(|| state.mailboxes.get(&(ANY_KEY.to_owned(), name.1))) {
             let _ = mailbox.send(outcome);
         }
     }

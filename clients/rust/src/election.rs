@@ -46,6 +46,9 @@ impl Acquire {
         if !self.options.mode.is_exclusive() {
             return Err(Error::new(ErrorKind::Invalid, "a leadership cannot be shared or counted"));
         }
+        if self.options.supersede.is_some() {
+            return Err(Error::new(ErrorKind::Invalid, "a leadership cannot be superseded"));
+        }
         let mut campaign = self.meta(value).wait(Duration::MAX);
         campaign.options.is_leadership = true;
         loop {
@@ -87,7 +90,7 @@ async fn watch_holder(scope: &Arc<Scope>, hold: &Hold) {
     if hold.options.is_bound() {
         return;
     }
-    let mut observer = Observer::new(scope, &hold.key);
+    let mut observer = Observer::new(scope, hold.key());
     while let Ok(leader) = observer.next().await {
         if leader.map(|leader| leader.fence) != hold.granted().map(|grant| grant.fence) {
             hold.suspicion.notify_one();

@@ -16,6 +16,8 @@ pub enum ErrorKind {
     Timeout,
     /// The wait could never end, because it is part of a cycle. Release the enclosing locks and start over.
     Deadlock,
+    /// A call with a higher [version](crate::Acquire::supersede) has asked for the lock, so this one's work is out of date.
+    Superseded,
     /// The lock was lost before its release, so somebody else may have worked at the same time.
     Lost(Loss),
     /// `LOCK.CANCEL` or [`Locks::close`](crate::Locks::close) ended the wait.
@@ -117,8 +119,13 @@ impl Error {
         let mut message = describe(&error);
         let kind = match error.code() {
             Some("DEADLOCK") => ErrorKind::Deadlock,
+            Some("SUPERSEDED") => ErrorKind::Superseded,
             Some(code) if TRANSIENT_CODES.contains(&code) => ErrorKind::Unavailable,
             Some(_) if message.starts_with("ERR max number of clients") => ErrorKind::Unavailable,
+            Some(_) if message.starts_with("ERR unknown command 'LOCK.ACQUIREANY'") => {
+                message = format!("{node} is too old for LOCK.ACQUIREANY; upgrade it");
+                ErrorKind::Refused
+            }
             Some(_) if !message.starts_with("ERR unknown command") => ErrorKind::Refused,
             None if error.kind() == redis::ErrorKind::InvalidClientConfig => ErrorKind::Invalid,
             None if error.kind() != redis::ErrorKind::RESP3NotSupported => {

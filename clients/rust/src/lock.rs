@@ -1,5 +1,6 @@
 //! A call for a lock, and the lock that it returns.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use redis::aio::ConnectionLike;
 use redis::{Arg, Cmd, FromRedisValue, cmd};
 use tokio::time::{Instant, timeout};
 
+use crate::connection::ANY_KEY;
 use crate::error::{Error, ErrorKind, Loss};
 use crate::hold::entry::Entry;
 use crate::hold::state::{End, Grant, Hold, Lease};
@@ -87,6 +89,13 @@ impl Acquire {
         self
     }
 
+    /// Gives the call a version, such as a build number. It fails with [`ErrorKind::Superseded`] when one with a higher version has
+    /// asked for the lock.
+    pub fn supersede(mut self, version: u64) -> Self {
+        self.options.supersede = Some(version);
+        self
+    }
+
     /// Frees the lock as soon as this process dies. It is then also lost whenever its connection ends, as when its node restarts.
     pub fn ephemeral(mut self) -> Self {
         self.options.is_ephemeral = true;
@@ -140,14 +149,15 @@ impl Acquire {
         })?;
         let holds: Vec<Arc<Hold>> = entries.iter().map(|entry| entry.hold.clone()).collect();
         holds.iter().for_each(|hold| hold.start_max_hold(Instant::now()));
-        spans.start_hold(&holds[0].stored_key, holds[0].granted().map(|grant| grant.fence));
+        spans.start_hold(holds[0].stored_key(), holds[0].granted().map(|grant| grant.fence));
         let lineage = std::iter::once(holds).chain(self.lineage.iter().cloned()).collect();
         Ok(Lock { scope: self.scope.clone(), entries, lineage, waited: called_at.elapsed(), spans })
     }
 
     /// The entry of `first_key` comes first.
     async fn take_all(&self, first_key: &str) -> Result<Vec<Entry>, Error> {
-        let is_standalone = self.keys.len() == 1 && self.lineage.is_empty() && self.options.owner.is_none();
+        let has_own_owner = self.lineage.is_empty() && self.options.owner.is_none();
+        let is_standalone = has_own_owner && self.keys.len() == 1 && !self.options.is_any;
         let options = Arc::new(Options { is_standalone, ..self.options.clone() });
         options.validate()?;
         let parent = self.lineage.first().map_or(&[][..], Vec::as_slice);
@@ -158,6 +168,10 @@ impl Acquire {
             (None, None) => self.scope.new_owner(),
         };
         let deadline = (options.wait < ENDLESS_WAIT).then(|| Instant::now() + options.wait);
+        if options.is_any {
+            let entry = self.take_any(owner, &options, deadline).await?;
+            return find_loss([&entry.hold]).map(|()| vec![entry]);
+        }
         // In sorted order, two calls cannot deadlock.
         let mut keys: Vec<&String> = self.keys.iter().collect();
         keys.sort();
@@ -177,7 +191,7 @@ impl Acquire {
         options: &Arc<Options>,
         deadline: Option<Instant>,
     ) -> Result<Entry, Error> {
-        if let Some(entry) = self.lineage.iter().flatten().filter(|hold| hold.key == key).find_map(Entry::join) {
+        if let Some(entry) = self.lineage.iter().flatten().filter(|hold| hold.key() == key).find_map(Entry::join) {
             let message = format!("the owner of the lock '{key}' already holds it in another mode");
             let is_covered = entry.hold.options.mode.covers(options.mode);
             return if is_covered { Ok(entry) } else { Err(Error::new(ErrorKind::Deadlock, message)) };
@@ -186,7 +200,23 @@ impl Acquire {
             self.scope.await_releases(key).await;
         }
         let turn = self.take_turn(key, owner.clone(), deadline).await?;
-        self.scope.start_hold(key, turn, options, deadline).settle().await
+        self.scope.start_hold(&[key], turn, options, deadline).settle().await
+    }
+
+    /// One hold asks for all of the keys. No other call has its owner yet.
+    async fn take_any(&self, owner: Arc<Owner>, options: &Arc<Options>, deadline: Option<Instant>) -> Result<Entry, Error> {
+        let mut seen = HashSet::new();
+        let keys: Vec<&str> = self.keys.iter().map(String::as_str).filter(|key| seen.insert(*key)).collect();
+        for key in &keys {
+            // The release may have to name all of the keys, and must not end a nested lock.
+            owner.retire(&self.scope.stored_key(key));
+        }
+        if options.wait.is_zero() {
+            let releases: Vec<_> = keys.iter().map(|key| self.scope.await_releases(key)).collect();
+            join_all(releases).await;
+        }
+        let turn = owner.turns(ANY_KEY).lock_owned().await;
+        self.scope.start_hold(&keys, (owner, turn), options, deadline).settle().await
     }
 
     /// Waits for the other calls through the same lock that want `key`. A new owner would hide real deadlocks, and cause false ones.
@@ -231,7 +261,7 @@ fn find_loss<'a>(holds: impl IntoIterator<Item = &'a Arc<Hold>>) -> Result<(), E
 
 /// A held lock. It is renewed until it is [released](Self::release) or dropped.
 ///
-/// A lock with several keys has the key, the fence and the guard of the first that the call has named.
+/// A lock with several keys has the key, the fence and the guard of the first that the call has named, or of the one that it has got.
 #[must_use = "the lock is released when this is dropped"]
 pub struct Lock {
     scope: Arc<Scope>,
@@ -244,7 +274,7 @@ pub struct Lock {
 
 impl Lock {
     pub fn key(&self) -> &str {
-        &self.holds()[0].key
+        self.holds()[0].key()
     }
 
     /// The name that `LOCK.INFO` and the dashboard show.
@@ -259,7 +289,7 @@ impl Lock {
 
     /// Each key with its fence.
     pub fn fences(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.holds().iter().filter_map(|hold| Some((hold.key.as_str(), hold.granted()?.fence)))
+        self.holds().iter().filter_map(|hold| Some((hold.key(), hold.granted()?.fence)))
     }
 
     /// The time from the call to the grant.
@@ -302,24 +332,24 @@ impl Lock {
         self.check()?;
         let hold = &self.holds()[0];
         let mut guarded = cmd("LOCK.GUARD");
-        guarded.arg(&hold.stored_key).arg(self.fence());
+        guarded.arg(hold.stored_key()).arg(self.fence());
         for argument in command.args_iter() {
             let Arg::Simple(argument) = argument else {
                 return Err(
-                    Error::new(ErrorKind::Invalid, "a guarded command cannot have a cursor").with_key(&hold.key)
+                    Error::new(ErrorKind::Invalid, "a guarded command cannot have a cursor").with_key(hold.key())
                 );
             };
             guarded.arg(argument);
         }
         let error = match guarded.query_async(connection).await {
             Ok(reply) => return Ok(reply),
-            Err(error) => Error::from_command(error).with_key(&hold.key),
+            Err(error) => Error::from_command(error).with_key(hold.key()),
         };
         let is_lost = match error.code() {
             Some("FENCED") => true,
             // This can be about the command's own key, or about the lock's.
             Some("WRONGTYPE") => {
-                let holders = cmd("LOCK.HOLDERS").arg(&hold.stored_key).exec_async(connection).await;
+                let holders = cmd("LOCK.HOLDERS").arg(hold.stored_key()).exec_async(connection).await;
                 holders.is_err_and(|error| Error::from_command(error).shows_data())
             }
             _ => error.shows_data(),

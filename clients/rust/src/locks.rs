@@ -40,6 +40,13 @@ impl Locks {
         Acquire::new(&self.0, keys)
     }
 
+    /// Takes the first of the keys that is free or becomes free. [`Lock::key`] says which.
+    pub fn acquire_any(&self, keys: impl IntoIterator<Item = impl Into<String>>) -> Acquire {
+        let mut call = Acquire::new(&self.0, keys);
+        call.options.is_any = true;
+        call
+    }
+
     /// Campaigns for the leadership `key` with `value`, and calls `work` for each term.
     ///
     /// If `work` returns while it leads, that resigns, and this returns its result. If the leadership is lost, [`Lock::lost`] tells

@@ -63,6 +63,9 @@ pub(crate) struct Options {
     pub mode: Mode,
     pub meta: Option<String>,
     pub owner: Option<String>,
+    pub supersede: Option<u64>,
+    /// The call asks for one of its keys, and not for all.
+    pub is_any: bool,
     pub is_ephemeral: bool,
     /// The wait is a candidate's, and the lock lasts only for as long as this process renews it.
     pub is_leadership: bool,
@@ -83,6 +86,8 @@ impl Default for Options {
             mode: Mode::default(),
             meta: None,
             owner: None,
+            supersede: None,
+            is_any: false,
             is_ephemeral: false,
             is_leadership: false,
             is_standalone: false,
@@ -108,8 +113,11 @@ impl Options {
         self.renew_every.min(lease / if self.is_leadership { 5 } else { 3 })
     }
 
-    /// Checks the times that the package computes with. The server checks the other options.
+    /// Checks the times that the package computes with, and which options go together. The server checks the other values.
     pub fn validate(&self) -> Result<(), Error> {
+        if self.is_any && (self.mode != Mode::default() || self.supersede.is_some()) {
+            return Err(Error::new(ErrorKind::Invalid, "acquire_any takes none of shared, limit, permits and supersede"));
+        }
         let times = [
             ("ttl", Some(self.ttl)),
             ("max_hold", self.max_hold),

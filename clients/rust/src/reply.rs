@@ -46,6 +46,6 @@ fn bytes(value: &Value) -> Option<&[u8]> {
 
 /// The number and the lease in a reply to a command with `WITHTTL`, if it has succeeded.
 pub(crate) fn parse_lease(reply: &Value) -> Option<(u64, Duration)> {
-    let [number, lease] = reply.items() else { return None };
+    let [.., number, lease] = reply.items() else { return None };
     number.number().zip(lease.millis())
 }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, Loss};
 use crate::hold::entry::Entry;
-use crate::hold::state::Hold;
+use crate::hold::state::{Hold, Key};
 use crate::link::{Link, NODE_PATIENCE};
 use crate::local_queue::{self, LocalQueue};
 use crate::options::Options;
@@ -50,18 +50,21 @@ impl Scope {
         Owner::new(if self.name.is_empty() { unique_owner() } else { format!("{}:{}", self.name, unique_owner()) })
     }
 
-    /// Starts the task that takes `key`.
+    /// Starts the task that takes one of `keys`.
     pub fn start_hold(
         self: &Arc<Self>,
-        key: &str,
+        keys: &[&str],
         (owner, turn): (Arc<Owner>, Turn),
         options: &Arc<Options>,
         deadline: Option<Instant>,
     ) -> Entry {
-        let entry = Entry::first(Hold::new(key, self.stored_key(key), owner, options.clone(), self.session.clone()));
+        let keys = keys.iter().map(|key| Key { given: (*key).to_owned(), stored: self.stored_key(key) }).collect();
+        let entry = Entry::first(Hold::new(keys, owner, options.clone(), self.session.clone()));
         let scope = self.clone();
         let hold = entry.hold.clone();
-        self.holds.lock().entry(hold.stored_key.clone()).or_default().holds.push(Arc::downgrade(&hold));
+        for key in &hold.keys {
+            self.holds.lock().entry(key.stored.clone()).or_default().holds.push(Arc::downgrade(&hold));
+        }
         let heirs = self.clone();
         let task = crate::hold::run(hold.clone(), turn, deadline, move |hold| heirs.pass_on(hold));
         let forget = OnDrop(move || scope.forget(&hold));
@@ -113,16 +116,17 @@ impl Scope {
     }
 
     fn pass_on(&self, hold: &Arc<Hold>) {
-        let heirs = self.holds.lock().get_mut(&hold.stored_key).map(|queue| queue.record_miss(Instant::now()));
+        let heirs = self.holds.lock().get_mut(hold.stored_key()).map(|queue| queue.record_miss(Instant::now()));
         local_queue::pass_on(hold, &heirs.unwrap_or_default());
     }
 
     fn forget(&self, hold: &Arc<Hold>) {
         let mut holds = self.holds.lock();
-        if let Some(of_key) = holds.get_mut(&hold.stored_key) {
+        for key in &hold.keys {
+            let Some(of_key) = holds.get_mut(&key.stored) else { continue };
             of_key.holds.retain(|other| other.as_ptr() != Arc::as_ptr(hold));
             if of_key.holds.is_empty() {
-                holds.remove(&hold.stored_key);
+                holds.remove(&key.stored);
             }
         }
     }

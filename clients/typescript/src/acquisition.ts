@@ -49,6 +49,11 @@ export class Acquisition implements Observer {
     return this.#controller.signal;
   }
 
+  /** The keys that it holds or is to hold, in the order of the call. */
+  get keys(): Request["keys"] {
+    return this.request.isAny && this.holds[0] ? [this.holds[0].key] : this.request.keys;
+  }
+
   /** Resolves when work can start. `end` has to follow in any case. `origin` is the lock through which the call was made, if there is one. */
   async start(origin: Caller | Acquisition | undefined): Promise<void> {
     const deadline = this.#startedAt + this.request.waitMs;
@@ -56,7 +61,7 @@ export class Acquisition implements Observer {
     let givenOwner: Owner | undefined;
     if (origin instanceof Acquisition) {
       origin.throwUnlessHeld();
-      givenOwner = origin.findHold(origin.request.keys[0]).owner;
+      givenOwner = origin.findHold(origin.keys[0]).owner;
       this.#enclosing = new Map([...origin.#enclosing, ...origin.holds.map((hold) => [hold.key.stored, hold] as const)]);
       this.#family = origin.#family;
     }
@@ -79,7 +84,7 @@ export class Acquisition implements Observer {
     this.isHeld = true;
     this.waitedMs = performance.now() - this.#startedAt;
     for (const hold of this.holds) hold.startMaxHold();
-    this.#trace?.startHold(this.findHold(this.request.keys[0]).fence);
+    this.#trace?.startHold(this.keys[0].stored, this.findHold(this.keys[0]).fence);
   }
 
   /** Ends the wait, unless the locks are already granted. */
@@ -121,12 +126,12 @@ export class Acquisition implements Observer {
   /** After a release the key can still be held, by another call that has entered it. */
   throwUnlessHeld(): void {
     this.throwIfLost();
-    if (!this.isHeld) throw reportLoss(this.request.keys[0], "it was released");
+    if (!this.isHeld) throw reportLoss(this.keys[0], "it was released");
   }
 
   /** Tells only this call, and no other that has entered its keys. */
   lose(reason: string): void {
-    if (!this.loss) this.onLoss(reportLoss(this.request.keys[0], reason, this.#logger));
+    if (!this.loss) this.onLoss(reportLoss(this.keys[0], reason, this.#logger));
   }
 
   /** Whether the call's signal was aborted after it had spent most of its time waiting. */
@@ -142,7 +147,7 @@ export class Acquisition implements Observer {
   #addHold(key: LockKey, owner: Owner, deadline: number): Hold {
     const hold = new Hold({ commons: this.#commons, request: this.request, key, owner, deadline, logger: this.#logger }, this);
     this.holds.push(hold);
-    if (!this.#family.has(key.stored)) {
+    if (!this.request.isAny && !this.#family.has(key.stored)) {
       this.#family.set(key.stored, hold);
       void hold.finished.then(() => this.#family.delete(key.stored));
     }
@@ -176,8 +181,8 @@ export class Acquisition implements Observer {
   /** A block can await a call together with something else, as in `Promise.race`, so a wait for its own key is a deadlock only at its end. */
   async #explain(error: unknown, key: LockKey, caller: Caller): Promise<unknown> {
     if (!(error instanceof LockTimeoutError) || this.request.waitMs === 0 || !caller.isInBlock) return error;
-    const isInTheWay = ({ request }: Acquisition) =>
-      (request.isExclusive || this.request.isExclusive) && request.keys.some((held) => held.stored === key.stored);
+    const isInTheWay = ({ request, keys }: Acquisition) =>
+      (request.isExclusive || this.request.isExclusive) && keys.some((held) => held.stored === key.stored);
     if (!(await this.#findWaitingBlocks(caller)).some(isInTheWay)) return error;
     return new DeadlockError(`the lock ${key.quoted} is held by an enclosing block, and locks are not re-entrant`);
   }

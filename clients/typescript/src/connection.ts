@@ -20,6 +20,8 @@ export interface Listener {
   onDisconnect(): void;
 }
 
+/** The key in the name of a listener that waits for any of several locks. No lock can have it. */
+export const ANY_KEY = "lockgate:any";
 /** Replies come in order, so a command for a master that hangs delays all later ones. After this long, others use another connection. */
 export const STALL_MS = 300;
 const POLL_WAIT_MS = 1000;
@@ -180,7 +182,7 @@ export class Connection {
       const polledAt = performance.now();
       for (const entry of (await this.#send(["LOCK.POLL", "WAIT", String(POLL_WAIT_MS)])) as unknown[]) {
         const outcome = { ...toMap(entry), polledAt } as Outcome;
-        this.listeners.get(`${outcome.owner} ${outcome.key}`)?.onOutcome(outcome);
+        (this.listeners.get(`${outcome.owner} ${outcome.key}`) ?? this.listeners.get(`${outcome.owner} ${ANY_KEY}`))?.onOutcome(outcome);
       }
       if (this.#waiters.size === 0) await this.#pausePolls();
     }

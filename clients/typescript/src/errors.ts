@@ -18,6 +18,9 @@ export class DeadlockError extends LockError {}
 /** The wait was ended by `LOCK.CANCEL` or `close()`. */
 export class LockCancelledError extends LockError {}
 
+/** A call with a higher `supersede` has asked for the lock, so this one's work is out of date. */
+export class LockSupersededError extends LockError {}
+
 /** The lock was lost before its block ended, so somebody else may have worked at the same time. */
 export class LockLostError extends LockError {}
 
@@ -28,11 +31,12 @@ export class UnavailableError extends LockError {}
 export class UnsupportedServerError extends LockError {}
 
 const TRANSIENT = /^(UNAVAILABLE|NOREPLICAS|LOADING|BUSY|READONLY|MASTERDOWN|CLUSTERDOWN|TRYAGAIN)\b/;
+const TYPES = new Map<string | undefined, typeof LockError>([["DEADLOCK", DeadlockError], ["SUPERSEDED", LockSupersededError]]);
 
 /** Converts the text of an error reply. */
 export function fromReply(text: string): LockError {
   const code = text.split(" ", 1)[0];
-  const Type = TRANSIENT.test(text) ? UnavailableError : code === "DEADLOCK" ? DeadlockError : LockError;
+  const Type = TRANSIENT.test(text) ? UnavailableError : (TYPES.get(code) ?? LockError);
   return Object.assign(new Type(text), { code });
 }
 

@@ -1,4 +1,4 @@
-import { type Connection, type Listener, type Outcome, SILENCE_LIMIT_S } from "./connection.js";
+import { ANY_KEY, type Connection, type Listener, type Outcome, SILENCE_LIMIT_S } from "./connection.js";
 import { describe, fromReply, LockCancelledError, LockError, LockLostError, LockTimeoutError, showsData, UnavailableError } from "./errors.js";
 import { type LeaseReply, Link } from "./link.js";
 import type { LocalQueues } from "./local-queues.js";
@@ -53,7 +53,8 @@ const loggedConnections = { warn: new WeakSet<Connection>(), info: new WeakSet<C
 
 /** One key's lock, from its first request until the server has confirmed its release. All times are those of `performance.now()`. */
 export class Hold implements Listener {
-  readonly key: LockKey;
+  /** If the call asks for any of several keys, this is the first until one is granted. */
+  key: LockKey;
   readonly owner: Owner;
   readonly name: string;
   /** Resolves when work can start. */
@@ -93,13 +94,15 @@ export class Hold implements Listener {
     this.#settings = settings;
     this.key = settings.key;
     this.owner = settings.owner;
-    this.name = `${this.owner.name} ${this.key.stored}`;
+    this.name = `${this.owner.name} ${settings.request.isAny ? ANY_KEY : this.key.stored}`;
     this.owner.add(this.key.stored);
     this.request = settings.request;
+    // The release may have to name all of the keys, and must not end a nested lock.
+    if (this.request.isAny) for (const key of this.request.keys) this.owner.retire(key.stored);
     this.#observers.add(observer);
     const { regular, ephemeral } = settings.commons;
-    this.#regular = new Link(regular, this, this.key.stored, this.owner.name);
-    this.#home = this.request.isEphemeral ? new Link(ephemeral, this, this.key.stored, this.owner.name) : this.#regular;
+    this.#regular = new Link(regular, this);
+    this.#home = this.request.isEphemeral ? new Link(ephemeral, this) : this.#regular;
     this.#maxHold = new MaxHold(this.request.maxHoldMs, this.request.ttlMs);
     this.granted = this.#grant.promise;
     this.finished = this.#run();
@@ -217,7 +220,7 @@ export class Hold implements Listener {
           return true;
         }
         // A wait ends early if the server caps it, or does not queue.
-        if (performance.now() >= deadline) throw new LockTimeoutError(`the lock ${this.key.quoted} was not free within ${String(request.waitMs)} ms`);
+        if (performance.now() >= deadline) throw new LockTimeoutError(`${this.#describeBusy()} within ${String(request.waitMs)} ms`);
         await this.#sleep(Math.min(askedAt + RETRY_MS, deadline) - performance.now());
       } catch (error) {
         if (!this.#mayAskAgain(error)) throw error;
@@ -225,6 +228,11 @@ export class Hold implements Listener {
       }
     }
     return false;
+  }
+
+  #describeBusy(): string {
+    const { isAny, keys } = this.request;
+    return isAny ? `none of the locks ${keys.map((key) => key.quoted).join(", ")} was free` : `the lock ${this.key.quoted} was not free`;
   }
 
   #mayAskAgain(error: unknown): boolean {
@@ -244,10 +252,11 @@ export class Hold implements Listener {
     this.#lostOutcome = undefined;
     try {
       const options = [...request.toLeaseOptions(this.#maxHold.timeLeftMs(sentAt)), ...request.options, ...wait];
-      const { number, leaseMs } = await this.#home.callForLease("LOCK.ACQUIRE", options, false);
+      const command = request.isAny ? this.#nameAllKeys("LOCK.ACQUIREANY", ...options) : this.#nameKey("LOCK.ACQUIRE", ...options);
+      const { number, leaseMs, key } = await this.#home.callForLease(command, false);
       if (number === null) return false;
       if (number !== 0) {
-        this.fence = number;
+        this.#recordGrant(key, number);
         this.#startLease(sentAt, leaseMs);
         return true;
       }
@@ -261,6 +270,22 @@ export class Hold implements Listener {
     }
   }
 
+  #nameKey(command: string, ...options: string[]): string[] {
+    return [command, this.key.stored, this.owner.name, ...options];
+  }
+
+  #nameAllKeys(command: string, ...options: string[]): string[] {
+    return [command, ...this.request.toKeyList(), this.owner.name, ...options];
+  }
+
+  #recordGrant(stored: string | undefined, fence: number): void {
+    this.fence = fence;
+    if (!this.request.isAny) return;
+    this.owner.remove(this.key.stored);
+    this.key = this.request.keys.find((key) => key.stored === stored) as LockKey;
+    this.owner.add(this.key.stored);
+  }
+
   async #awaitGrant(connection: Connection, sentAt: number): Promise<boolean> {
     const { localQueues } = this.#settings.commons;
     localQueues.join(this.key.stored, this);
@@ -271,7 +296,7 @@ export class Hold implements Listener {
       throw new LockCancelledError(`the wait for ${this.key.quoted} was cancelled`);
     }
     if (outcome.event !== "granted") return false;
-    this.fence = outcome.fence ?? 0;
+    this.#recordGrant(outcome.key, outcome.fence ?? 0);
     this.#startLease(Math.max(sentAt, outcome.polledAt), outcome.ttl ?? 0);
     return true;
   }
@@ -285,7 +310,7 @@ export class Hold implements Listener {
         await this.#sleep();
       } else {
         isCancelSent = true;
-        await this.#home.call("LOCK.CANCEL", []).catch(() => undefined);
+        await this.#home.call(this.#nameKey("LOCK.CANCEL")).catch(() => undefined);
       }
     }
     return this.#outcome;
@@ -358,8 +383,8 @@ export class Hold implements Listener {
     const mayAbandon = this.#is("held") && link === this.#regular;
     try {
       return await (link === this.#home && this.request.isBound
-        ? link.callForLease("LOCK.ACQUIRE", [...this.request.toLeaseOptions(leftMs), ...fence], mayAbandon)
-        : link.callForLease("LOCK.EXTEND", [this.request.toLeaseMs(leftMs), ...fence], mayAbandon));
+        ? link.callForLease(this.#nameKey("LOCK.ACQUIRE", ...this.request.toLeaseOptions(leftMs), ...fence), mayAbandon)
+        : link.callForLease(this.#nameKey("LOCK.EXTEND", this.request.toLeaseMs(leftMs), ...fence), mayAbandon));
     } catch (error) {
       if (showsData(error)) return { number: null, leaseMs: 0 };
       throw error;
@@ -389,7 +414,7 @@ export class Hold implements Listener {
     heir.#predecessors.push(this.finished);
     try {
       await this.#connect(this.#regular);
-      return Boolean(await this.#regular.call("LOCK.TRANSFER", [heir.owner.name, "FENCE", String(this.fence)]));
+      return Boolean(await this.#regular.call(this.#nameKey("LOCK.TRANSFER", heir.owner.name, "FENCE", String(this.fence))));
     } catch {
       return false;
     }
@@ -399,7 +424,6 @@ export class Hold implements Listener {
   async #release(): Promise<void> {
     const { request, logger } = this.#settings;
     const giveUpAt = performance.now() + request.ttlMs;
-    const fence = this.#isFenceInDoubt() ? [] : ["FENCE", String(this.fence)];
     const ownConnection = this.#home.connection;
     let sentCount = 0;
     for (;;) {
@@ -407,8 +431,8 @@ export class Hold implements Listener {
         this.#checkEphemeral(ownConnection);
         await this.#connect(this.#regular);
         sentCount++;
-        const reply = await this.#regular.call("LOCK.RELEASE", fence);
-        if (reply !== 1 && this.#wasGranted && sentCount === 1) this.lose("it was no longer held at its release");
+        const reply = (await this.#regular.call(this.#nameRelease())) as number;
+        if (reply < 1 && this.#wasGranted && sentCount === 1) this.lose("it was no longer held at its release");
         return;
       } catch (error) {
         this.#checkEphemeral(ownConnection);
@@ -428,6 +452,11 @@ export class Hold implements Listener {
         await this.#sleep(RETRY_MS);
       }
     }
+  }
+
+  #nameRelease(): string[] {
+    if (!this.#isFenceInDoubt()) return this.#nameKey("LOCK.RELEASE", "FENCE", String(this.fence));
+    return this.request.isAny ? this.#nameAllKeys("LOCK.RELEASEALL") : this.#nameKey("LOCK.RELEASE");
   }
 
   /** The end of the connection can show only at the release, if the event loop was blocked until then. */

@@ -4,6 +4,7 @@ export {
   LockCancelledError,
   LockError,
   LockLostError,
+  LockSupersededError,
   LockTimeoutError,
   UnavailableError,
   UnsupportedServerError,
@@ -12,4 +13,4 @@ export type { Holder, Leader } from "./holders.js";
 export type { AcquiredLock, Lock } from "./lock.js";
 export { Locks, type LocksOptions } from "./locks.js";
 export type { Logger } from "./logger.js";
-export type { Keys, LeadOptions, LockOptions, Priority } from "./request.js";
+export type { AnyOptions, Keys, LeadOptions, LockOptions, Priority } from "./request.js";

@@ -10,6 +10,8 @@ export interface LeaseReply {
   readonly number: number | null;
   /** 0 if no lease has started. */
   readonly leaseMs: number;
+  /** The key that `LOCK.ACQUIREANY` has got. */
+  readonly key?: string | undefined;
 }
 
 /** The commands of one hold on one connection at a time. All reject with a `LockError`. */
@@ -17,17 +19,13 @@ export class Link {
   readonly session: Session;
   connection: Connection | undefined;
   readonly #listener: Listener;
-  readonly #key: string;
-  readonly #owner: string;
   #wasAbandoned = false;
   /** Its last command that had none before it has got no reply, so its own master may be the one that hangs. */
   #isSlow = false;
 
-  constructor(session: Session, listener: Listener, key: string, owner: string) {
+  constructor(session: Session, listener: Listener) {
     this.session = session;
     this.#listener = listener;
-    this.#key = key;
-    this.#owner = owner;
     session.addHold();
   }
 
@@ -48,15 +46,15 @@ export class Link {
     return connection;
   }
 
-  call(name: string, options: string[]): Promise<unknown> {
-    return this.#send([name, this.#key, this.#owner, ...options], false);
+  call(command: string[]): Promise<unknown> {
+    return this.#send(command, false);
   }
 
-  /** Sends `LOCK.ACQUIRE` or `LOCK.EXTEND`, and learns the lease in the same round trip, because the server may have capped it. */
-  async callForLease(name: string, options: string[], mayAbandon: boolean): Promise<LeaseReply> {
-    const reply = await this.#send([name, this.#key, this.#owner, ...options, "WITHTTL"], mayAbandon);
-    const [number, leaseMs = 0] = (Array.isArray(reply) ? reply : [reply]) as [number | null, number?];
-    return { number, leaseMs };
+  /** Sends an acquire or `LOCK.EXTEND`, and learns the lease in the same round trip, because the server may have capped it. */
+  async callForLease(command: string[], mayAbandon: boolean): Promise<LeaseReply> {
+    const reply = await this.#send([...command, "WITHTTL"], mayAbandon);
+    if (!Array.isArray(reply)) return { number: reply as number | null, leaseMs: 0 };
+    return { key: reply.at(-3) as string | undefined, number: reply.at(-2) as number, leaseMs: reply.at(-1) as number };
   }
 
   /** `mayAbandon` is for a command that does no harm if it runs late. Any other gets past one that hangs by closing the connection. */

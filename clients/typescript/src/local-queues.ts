@@ -16,6 +16,11 @@ interface Waiter {
   readonly state: string;
 }
 
+/** An heir that waits for any of several keys could get a second one. */
+function canInherit(request: Request): boolean {
+  return request.isExclusive && !request.isLeadership && !request.isAny;
+}
+
 /** The calls of one client that are in a queue on the server, by key and oldest first. */
 export class LocalQueues<W extends Waiter> {
   readonly #queues = new Map<string, { readonly waiters: Set<W>; missedAt: number }>();
@@ -35,14 +40,14 @@ export class LocalQueues<W extends Waiter> {
   /** Notes that `quitter` has missed its turn. */
   chooseHeir(key: string, quitter: W, now: number): W | undefined {
     const queue = this.#queues.get(key);
-    if (!queue || !quitter.request.isExclusive || quitter.request.isLeadership) return undefined;
+    if (!queue || !canInherit(quitter.request)) return undefined;
     const isOverloaded = now < queue.missedAt + OVERLOAD_MS;
     queue.missedAt = now;
     if (!isOverloaded) return undefined;
     const earliestStart = now - (now - quitter.startedAt) * HEIR_AGE_PART;
     return [...queue.waiters].find(
       ({ request, startedAt, state }) =>
-        request.isExclusive && !request.isLeadership && request.priority === quitter.request.priority && startedAt >= earliestStart && state === "waiting",
+        canInherit(request) && request.priority === quitter.request.priority && startedAt >= earliestStart && state === "waiting",
     );
   }
 }

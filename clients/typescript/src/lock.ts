@@ -25,7 +25,7 @@ type NoValue = { kind: 1 } & { kind: 2 } & void;
  */
 type Present = { [Name in keyof Additions]: NonNullable<Additions[Name]> | NoValue };
 
-/** What a block gets. With several keys, `key`, `owner`, `fence` and `guard` are those of the first that the call has named. */
+/** What a block gets. With several keys, `key`, `owner`, `fence` and `guard` are those of the first that the call has named, or of the one that it has got. */
 export interface Lock extends Present {
   /** The key on the server, with the client's prefix. */
   readonly key: string;

@@ -6,7 +6,7 @@ import { type Holder, type Leader, toLeader } from "./holders.js";
 import type { AcquiredLock, Block } from "./lock.js";
 import type { Logger } from "./logger.js";
 import { Caller } from "./nesting.js";
-import type { Keys, LeadOptions, LockOptions } from "./request.js";
+import type { AnyOptions, Keys, LeadOptions, LockOptions } from "./request.js";
 import { Scope } from "./scope.js";
 
 export interface LocksOptions {
@@ -51,6 +51,19 @@ export class Locks {
         throw error;
       }
     });
+  }
+
+  /** Like `using`, for the first of the keys that is free or becomes free. The lock's `key` says which. */
+  usingAny<T>(keys: readonly string[], block: Block<T>): Promise<T>;
+  usingAny<T>(keys: readonly string[], options: AnyOptions, block: Block<T>): Promise<T>;
+  usingAny<T>(keys: readonly string[], second: AnyOptions | Block<T> | undefined, third?: Block<T>): Promise<T> {
+    const [options = {}, block] = typeof second === "function" ? [{}, second] : [second, third];
+    return this[scope].usingAny(keys, options, block);
+  }
+
+  /** Like `usingAny`, without a block. */
+  acquireAny(keys: readonly string[], options: AnyOptions = {}): Promise<AcquiredLock> {
+    return this[scope].acquireAny(keys, options);
   }
 
   /** Lists who holds the lock now, in any process. */

@@ -12,17 +12,22 @@ export interface LeadOptions {
   signal?: AbortSignal | undefined;
 }
 
-export interface LockOptions extends LeadOptions {
+export interface AnyOptions extends LeadOptions {
   /** The longest wait in milliseconds: 30,000 by default, 0 for a single try, or `Infinity`. */
   wait?: number | undefined;
+  /** Text that `LOCK.INFO` and `LOCK.QUEUE` show. */
+  meta?: string | undefined;
+}
+
+export interface LockOptions extends AnyOptions {
   /** Holds the lock beside other shared holders. */
   shared?: boolean | undefined;
   /** Makes it a counted lock with this many permits. */
   limit?: number | undefined;
   /** How many of the `limit` permits to take, 1 by default. */
   permits?: number | undefined;
-  /** Text that `LOCK.INFO` and `LOCK.QUEUE` show. */
-  meta?: string | undefined;
+  /** A version, such as a build number. The call throws a `LockSupersededError` when one with a higher version has asked for the lock. */
+  supersede?: number | undefined;
 }
 
 /** One key, or several that are held together. */
@@ -38,7 +43,8 @@ export interface LockKey {
 
 const DEFAULT_WAIT_MS = 30_000;
 const DEFAULT_TTL_MS = 30_000;
-const LOCK_ONLY_OPTIONS = ["wait", "shared", "limit", "permits", "meta"] as const;
+const NAMED_KEY_OPTIONS = ["shared", "limit", "permits", "supersede"] as const;
+const LOCK_ONLY_OPTIONS = ["wait", ...NAMED_KEY_OPTIONS, "meta"] as const;
 
 /** What a task asks for, in the server's terms. */
 export class Request {
@@ -53,6 +59,8 @@ export class Request {
   readonly priority: Priority | undefined;
   /** A leadership lasts only while this process renews it. */
   isLeadership = false;
+  /** The call asks for one of its keys, and not for all. */
+  isAny = false;
   /** The options of `LOCK.ACQUIRE`, except for the wait and the lease. The server checks their values. */
   readonly options: string[];
 
@@ -60,7 +68,7 @@ export class Request {
     const [first, ...others] = (Array.isArray(keys) ? (keys as string[]) : [keys as string]).map((given) => toLockKey(prefix, given));
     if (!first) throw new TypeError("a lock needs at least one key");
     if (typeof options !== "object") throw new TypeError("the options of a lock are an object, such as { ttl: 5000 }");
-    const { wait = DEFAULT_WAIT_MS, ttl = DEFAULT_TTL_MS, maxHold = Infinity, priority, shared, limit, permits, meta } = options;
+    const { wait = DEFAULT_WAIT_MS, ttl = DEFAULT_TTL_MS, maxHold = Infinity, priority, shared, limit, permits, meta, supersede } = options;
     if (typeof wait !== "number" || !(wait >= 0)) throw new RangeError("wait must be at least 0 milliseconds");
     if (!Number.isFinite(ttl) || ttl <= 0) throw new RangeError("ttl must be a positive number of milliseconds");
     if (typeof maxHold !== "number" || !(maxHold > 0)) throw new RangeError("maxHold must be a positive number of milliseconds");
@@ -74,7 +82,7 @@ export class Request {
     this.isExclusive = !shared && limit === undefined;
     this.priority = priority;
     this.options = shared ? ["SHARED"] : [];
-    for (const [name, value] of [["PRIORITY", priority], ["LIMIT", limit], ["PERMITS", permits], ["META", meta]] as const) {
+    for (const [name, value] of [["PRIORITY", priority], ["LIMIT", limit], ["PERMITS", permits], ["META", meta], ["SUPERSEDE", supersede]] as const) {
       if (value !== undefined) this.options.push(name, String(value));
     }
   }
@@ -87,6 +95,14 @@ export class Request {
     const request = new Request(prefix, key, { ...options, wait: Infinity, meta: value });
     request.options.push("STANDBY");
     request.isLeadership = true;
+    return request;
+  }
+
+  static forAny(prefix: string, keys: Keys, options: AnyOptions): Request {
+    const request = new Request(prefix, Array.isArray(keys) ? [...new Set<string>(keys)] : keys, options);
+    const misplaced = NAMED_KEY_OPTIONS.find((name) => (options as LockOptions)[name] !== undefined);
+    if (misplaced) throw new TypeError(`a call for any of several locks has no option '${misplaced}'`);
+    request.isAny = true;
     return request;
   }
 
@@ -109,14 +125,19 @@ export class Request {
     return ["TTL", formatMs(this.ttlMs), this.isEphemeral ? "EPHEMERAL" : "KEEPALIVE", ...(limitMs < Infinity ? ["MAXHOLD", formatMs(limitMs)] : [])];
   }
 
+  toKeyList(): string[] {
+    return [String(this.keys.length), ...this.keys.map((key) => key.stored)];
+  }
+
   /** Whether a hold of this request gives all that `other` asks for. */
   covers(other: Request): boolean {
     return this.isExclusive || this.mode === other.mode;
   }
 
-  /** Each key once, in the order of its bytes, as in the Python package. */
+  /** Each key once, in the order of its bytes, as in the Python package. For any of several keys, one hold asks for all of them. */
   sortedKeys(): readonly LockKey[] {
     if (this.keys.length === 1) return this.keys;
+    if (this.isAny) return [this.keys[0]];
     const distinct = [...new Map(this.keys.map((key) => [key.stored, key])).values()];
     return distinct.sort((one, other) => Buffer.compare(Buffer.from(one.stored), Buffer.from(other.stored)));
   }

@@ -10,7 +10,7 @@ import { adaptLogger, type Logger } from "./logger.js";
 import { type Caller, runBlock } from "./nesting.js";
 import { observeLeader, watchHolder } from "./observer.js";
 import { prefixKeys } from "./prefix.js";
-import { type Keys, type LeadOptions, type LockOptions, Request } from "./request.js";
+import { type AnyOptions, type Keys, type LeadOptions, type LockOptions, Request } from "./request.js";
 import { Session } from "./session.js";
 
 /** What all `Locks` of a client share. */
@@ -56,7 +56,17 @@ export class Scope {
 
   async using<T>(origin: Origin, key: Keys, options: LockOptions, block: Block<T> | undefined): Promise<T> {
     if (typeof block !== "function") throw new TypeError("using() needs a key and a function");
-    const acquisition = await this.start(origin, new Request(this.shared.adapter.keyPrefix, key, options));
+    return await this.run(origin, new Request(this.shared.adapter.keyPrefix, key, options), block);
+  }
+
+  /** It has no origin: the server would answer with a key that an enclosing block's owner has, so the call needs an owner of its own. */
+  async usingAny<T>(keys: Keys, options: AnyOptions, block: Block<T> | undefined): Promise<T> {
+    if (typeof block !== "function") throw new TypeError("usingAny() needs keys and a function");
+    return await this.run(undefined, Request.forAny(this.shared.adapter.keyPrefix, keys, options), block);
+  }
+
+  private async run<T>(origin: Origin, request: Request, block: Block<T>): Promise<T> {
+    const acquisition = await this.start(origin, request);
     let result: T;
     try {
       acquisition.signal.throwIfAborted();
@@ -73,7 +83,14 @@ export class Scope {
   }
 
   async acquire(origin: Origin, key: Keys, options: LockOptions): Promise<AcquiredLock> {
-    const acquisition = await this.start(origin, new Request(this.shared.adapter.keyPrefix, key, options));
+    return this.createAcquiredLock(await this.start(origin, new Request(this.shared.adapter.keyPrefix, key, options)));
+  }
+
+  async acquireAny(keys: Keys, options: AnyOptions): Promise<AcquiredLock> {
+    return this.createAcquiredLock(await this.start(undefined, Request.forAny(this.shared.adapter.keyPrefix, keys, options)));
+  }
+
+  private createAcquiredLock(acquisition: Acquisition): AcquiredLock {
     acquisition.unref();
     const release = this.createRelease(acquisition);
     droppedReleases.register(release, this.endDropped.bind(this, acquisition), acquisition);
@@ -177,8 +194,8 @@ export class Scope {
 
   /** A program that has dropped its lock may be at work all the same, and expect the lock to last for its `ttl`. */
   private endDropped(acquisition: Acquisition): void {
-    const { keys, ttlMs } = acquisition.request;
-    const message = `the lock ${keys[0].quoted} was dropped without a release, and ends in ${String(ttlMs)} ms`;
+    const { ttlMs } = acquisition.request;
+    const message = `the lock ${acquisition.keys[0].quoted} was dropped without a release, and ends in ${String(ttlMs)} ms`;
     this.logger.warn(message);
     // That is a mistake in the program, which has to show without a logger too.
     process.emitWarning(message, "LockgateWarning");
@@ -191,7 +208,7 @@ export class Scope {
 
   private createLock(acquisition: Acquisition): Required<Lock> {
     const { adapter } = this.shared;
-    const { keys } = acquisition.request;
+    const { keys } = acquisition;
     const hold = acquisition.findHold(keys[0]);
     const guard = async (...command: Argument[]) => {
       const prefixed = await prefixKeys(adapter, command);

@@ -40,10 +40,10 @@ export class Trace {
     return provider && new Trace(provider.getTracer("lockgate"), request);
   }
 
-  startHold(fence: number): void {
+  startHold(key: string, fence: number): void {
     this.#span?.setAttribute("lock.fence", fence);
     this.#span?.end();
-    this.#span = this.#startSpan("lock.hold", { "lock.fence": fence });
+    this.#span = this.#startSpan("lock.hold", { "lock.key": key, "lock.fence": fence });
   }
 
   /** `error` is why the wait has failed, or the loss. */

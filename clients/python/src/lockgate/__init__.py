@@ -5,6 +5,7 @@ from ._errors import (
     LockCancelledError,
     LockError,
     LockLostError,
+    LockSupersededError,
     LockTimeoutError,
     UnavailableError,
     UnsupportedServerError,
@@ -12,9 +13,10 @@ from ._errors import (
 from ._holders import Holder, Leader
 from ._lock import AsyncLock, Lock
 from ._locks import AsyncLocks, Locks
-from ._request import LeadOptions, LockOptions
+from ._request import AnyOptions, LeadOptions, LockOptions
 
 __all__ = [
+    "AnyOptions",
     "AsyncLock",
     "AsyncLocks",
     "DeadlockError",
@@ -26,6 +28,7 @@ __all__ = [
     "LockError",
     "LockLostError",
     "LockOptions",
+    "LockSupersededError",
     "LockTimeoutError",
     "Locks",
     "UnavailableError",

@@ -71,6 +71,11 @@ class Acquisition:
         self._on_settled: Callback | None = None
         self._on_finished: list[Callback] = []
 
+    @property
+    def keys(self) -> list[LockKey]:
+        """The keys that it holds or is to hold, in the order of the call."""
+        return [self.holds[0].key] if self.request.is_any and self.holds else self.request.keys
+
     def start(self, outer: Acquisition | None, on_settled: Callback) -> None:
         """Calls `on_settled` when all locks are held, or `error` is set. `end` has to follow in any case."""
         self._on_settled = on_settled
@@ -84,7 +89,7 @@ class Acquisition:
 
     def start_through(self, parent: Acquisition, on_settled: Callback) -> None:
         """Like `start`, for a call that is made through a held lock."""
-        first = parent.find_hold(parent.request.keys[0].stored)
+        first = parent.find_hold(parent.keys[0].stored)
         loss = parent.find_loss()
         if loss or parent.is_leaving:
             self._on_settled = on_settled
@@ -194,7 +199,8 @@ class Acquisition:
     def _add_hold(self, key: LockKey) -> None:
         sessions = Sessions.find(self.driver, self.scope.client, self.request.is_ephemeral)
         hold = Hold(sessions, self, self.request, key, self._choose_owner(key), self._deadline)
-        self._family.setdefault(key.stored, hold)
+        if not self.request.is_any:
+            self._family.setdefault(key.stored, hold)
         self._outer = None
         self._unfinished_count += 1
         self.holds.append(hold)

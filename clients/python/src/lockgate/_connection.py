@@ -17,6 +17,8 @@ STALL_S = 0.3
 _IDLE_LIMIT_S = 10
 # A program that makes a client for each request would otherwise keep a connection for each.
 _IDLE_CONNECTIONS_MAX = 8
+# The key in the name of a listener that waits for any of several locks. No lock can have it.
+ANY_KEY = b"lockgate:any"
 _POLL = _resp.encode((b"LOCK.POLL", b"WAIT", b"1000"))
 
 
@@ -24,6 +26,7 @@ class Outcome(NamedTuple):
     """An entry of a `LOCK.POLL` reply."""
 
     event: bytes
+    key: bytes
     fence: int | None
     ttl_ms: int | None
     reason: str
@@ -184,7 +187,7 @@ class Connection:
             self.close(ConnectionError(reply))
             return
         for entry in map(to_map, reply or []):
-            if listener := self.listeners.get((entry[b"key"], entry[b"owner"])):
+            if listener := self.listeners.get((entry[b"key"], entry[b"owner"])) or self.listeners.get((ANY_KEY, entry[b"owner"])):
                 reason = (entry[b"reason"] or b"").decode(errors="replace")
-                listener.on_outcome(Outcome(entry[b"event"], entry[b"fence"], entry[b"ttl"], reason, polled_at))
+                listener.on_outcome(Outcome(entry[b"event"], entry[b"key"], entry[b"fence"], entry[b"ttl"], reason, polled_at))
         self._poll()

@@ -36,6 +36,10 @@ class LockCancelledError(LockError):
     """The wait was ended by `LOCK.CANCEL` or `close()`."""
 
 
+class LockSupersededError(LockError):
+    """A call with a higher `supersede` has asked for the lock, so this one's work is out of date."""
+
+
 class LockLostError(LockError):
     """The lock was lost before its block ended, so somebody else may have worked at the same time."""
 
@@ -46,6 +50,9 @@ class UnavailableError(LockError):
 
 class UnsupportedServerError(LockError):
     """The server is plain Redis."""
+
+
+_CLASSES: dict[str, type[LockError]] = {"DEADLOCK": DeadlockError, "SUPERSEDED": LockSupersededError}
 
 
 def shows_data(error: BaseException) -> bool:
@@ -59,7 +66,7 @@ def refuse_server() -> UnsupportedServerError:
 
 def from_reply(text: str) -> LockError:
     code = text.partition(" ")[0]
-    error = UnavailableError(text) if code in _TRANSIENT else DeadlockError(text) if code == "DEADLOCK" else LockError(text)
+    error = UnavailableError(text) if code in _TRANSIENT else _CLASSES.get(code, LockError)(text)
     error.code = code
     return error
 

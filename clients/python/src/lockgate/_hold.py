@@ -7,7 +7,7 @@ import contextlib
 import math
 from typing import Literal, NamedTuple, Protocol
 
-from ._connection import SILENCE_LIMIT_S, Connection, Outcome
+from ._connection import ANY_KEY, SILENCE_LIMIT_S, Connection, Outcome
 from ._driver import Callback, Timer, logger
 from ._errors import LockCancelledError, LockError, LockTimeoutError, UnavailableError, from_client, from_reply, shows_data
 from ._holder_watch import HolderWatch
@@ -16,6 +16,7 @@ from ._local_queues import LocalQueues
 from ._max_hold import MaxHold
 from ._owner import Owner
 from ._request import LockKey, Request
+from ._resp import Command
 from ._session import RETRY_S, Sessions
 
 # A loss is reported after this part of the lease. The rest is for clock drift, and for the work to stop.
@@ -61,9 +62,11 @@ class Hold:
     """Only `check_lease` and `lose` may be called from outside of the driver."""
 
     def __init__(self, sessions: Sessions, observer: Observer, request: Request, key: LockKey, owner: Owner, deadline: float) -> None:
+        # If the call asks for any of several keys, this is the first until one is granted.
         self.key = key
         self.owner = owner
-        self.name = (key.stored, owner.name)
+        self.name = (ANY_KEY if request.is_any else key.stored, owner.name)
+        self._subject = (key.stored, owner.name)
         self.fence = 0
         self.state: State = "waiting"
         self.is_finished = False
@@ -168,6 +171,9 @@ class Hold:
 
     def _run(self) -> Steps[None]:
         self.owner.keys.append(self.key.stored)
+        if self.request.is_any:
+            # The release may have to name all of the keys, and must not end a nested lock.
+            self.owner.retired_keys.update(key.stored for key in self.request.keys)
         try:
             if (yield from self._acquire()):
                 self.state = "held"
@@ -215,13 +221,18 @@ class Hold:
                     return True
                 # A wait ends early if the server caps it, or does not queue.
                 if self._now() >= self._deadline:
-                    raise LockTimeoutError(f"the lock {self.key} was not free within {self.request.wait_s} s")
+                    raise LockTimeoutError(f"{self._describe_busy()} within {self.request.wait_s} s")
                 yield from self._pause(min(asked_at + RETRY_S, self._deadline))
             except LockError as error:
                 if not self._may_ask_again(error):
                     raise
                 yield from self._pause(self._now() + RETRY_S)
         return False
+
+    def _describe_busy(self) -> str:
+        if self.request.is_any:
+            return f"none of the locks {', '.join(map(str, self.request.keys))} was free"
+        return f"the lock {self.key} was not free"
 
     def _may_ask_again(self, error: LockError) -> bool:
         if isinstance(error, UnavailableError):
@@ -238,11 +249,11 @@ class Hold:
         self._outcome = self._lost_outcome = None
         lease = self.request.to_lease_options(self._max_hold.time_left_s(sent_at))
         try:
-            fence, lease_ms = yield from self._home.call_for_lease((b"LOCK.ACQUIRE", *self.name, *lease, *self.request.options, *wait))
+            fence, lease_ms, key = yield from self._home.call_for_lease((*self._name_request(), *lease, *self.request.options, *wait))
             if fence is None:
                 return False
             if fence:
-                self.fence = fence
+                self._record_grant(key, fence)
                 self._start_lease(sent_at, lease_ms)
                 return True
             if not (yield from self._await_grant(connection, sent_at)):
@@ -254,6 +265,19 @@ class Hold:
         except UnavailableError:
             self._has_unanswered_request = True
             raise
+
+    def _name_request(self) -> Command:
+        if self.request.is_any:
+            return (b"LOCK.ACQUIREANY", *self.request.to_key_list(), self.owner.name)
+        return (b"LOCK.ACQUIRE", *self._subject)
+
+    def _record_grant(self, key: bytes | None, fence: int) -> None:
+        self.fence = fence
+        if self.request.is_any and key is not None:
+            self.key = self.request.find_key(key)
+            self._subject = (key, self.owner.name)
+            # Such a call has an owner of its own.
+            self.owner.keys = [key]
 
     def _await_grant(self, connection: Connection, sent_at: float) -> Steps[bool]:
         self._local_queues.join(self.key.stored, self)
@@ -268,7 +292,7 @@ class Hold:
             raise LockCancelledError(f"the wait for {self.key} was cancelled")
         if outcome.event != b"granted":
             return False
-        self.fence = outcome.fence or 0
+        self._record_grant(outcome.key, outcome.fence or 0)
         self._start_lease(max(sent_at, outcome.polled_at), outcome.ttl_ms or 0)
         return True
 
@@ -283,7 +307,7 @@ class Hold:
             else:
                 is_cancel_sent = True
                 with contextlib.suppress(LockError):
-                    yield from self._home.call((b"LOCK.CANCEL", *self.name))
+                    yield from self._home.call((b"LOCK.CANCEL", *self._subject))
         return self._outcome
 
     def _keep(self) -> Steps[None]:
@@ -341,7 +365,7 @@ class Hold:
     def _renew(self, link: Link) -> Steps[bool]:
         """Starts a new lease, and moves a bound lock that is not ephemeral to the link's connection. Returns whether the lock is still held."""
         sent_at = self._now()
-        is_held, lease_ms = yield from self._send_renewal(link)
+        is_held, lease_ms, _ = yield from self._send_renewal(link)
         if is_held and link is not self._home and (self._max_hold.is_limited or self.request.is_leadership):
             # The node's limit is moved and reported only on the lock's own connection. That is safe to use now that the upstream has answered.
             return (yield from self._renew(self._home))
@@ -352,9 +376,9 @@ class Hold:
     def _send_renewal(self, link: Link) -> Steps[LeaseReply]:
         left_s = self._max_hold.time_left_s(self._now())
         if link is self._home and self.request.is_bound:
-            renewal = (b"LOCK.ACQUIRE", *self.name, *self.request.to_lease_options(left_s))
+            renewal = (b"LOCK.ACQUIRE", *self._subject, *self.request.to_lease_options(left_s))
         else:
-            renewal = (b"LOCK.EXTEND", *self.name, self.request.to_lease_ms(left_s))
+            renewal = (b"LOCK.EXTEND", *self._subject, self.request.to_lease_ms(left_s))
         try:
             return (yield from link.call_for_lease((*renewal, b"FENCE", b"%d" % self.fence), may_abandon=self._is("held") and link is self._regular))
         except LockError as error:
@@ -382,21 +406,20 @@ class Hold:
         self.on_finished.append(heir.wake)
         try:
             yield from self._regular.connect()
-            return bool((yield from self._regular.call((b"LOCK.TRANSFER", *self.name, heir.owner.name, b"FENCE", b"%d" % self.fence))))
+            return bool((yield from self._regular.call((b"LOCK.TRANSFER", *self._subject, heir.owner.name, b"FENCE", b"%d" % self.fence))))
         except LockError:
             return False
 
     def _release(self) -> Steps[None]:
         """Retries for one lease, after which the lock has expired unless a node renews it."""
         give_up_at = self._now() + self.request.ttl_s
-        fence = () if self._is_fence_in_doubt() else (b"FENCE", b"%d" % self.fence)
         was_held, own_connection, sent_count = self._lease.length_s > 0, self._home.connection, 0
         while True:
             try:
                 self._check_ephemeral(own_connection)
                 yield from self._regular.connect()
                 sent_count += 1
-                reply = yield from self._regular.call((b"LOCK.RELEASE", *self.name, *fence))
+                reply = yield from self._regular.call(self._name_release())
             except LockError as error:
                 self._check_ephemeral(own_connection)
                 if shows_data(error):
@@ -414,9 +437,16 @@ class Hold:
                     return
                 yield self._now() + RETRY_S
             else:
-                if reply != 1 and was_held and sent_count == 1:
+                if reply < 1 and was_held and sent_count == 1:
                     self.lose("it was no longer held at its release")
                 return
+
+    def _name_release(self) -> Command:
+        if not self._is_fence_in_doubt():
+            return (b"LOCK.RELEASE", *self._subject, b"FENCE", b"%d" % self.fence)
+        if self.request.is_any:
+            return (b"LOCK.RELEASEALL", *self.request.to_key_list(), self.owner.name)
+        return (b"LOCK.RELEASE", *self._subject)
 
     def _check_ephemeral(self, connection: Connection | None) -> None:
         """The end of the connection can show only at the release, if the driver was blocked until then."""

@@ -19,6 +19,8 @@ class LeaseReply(NamedTuple):
     number: int | None
     """The reply that the command has without `WITHTTL`."""
     lease_ms: int = 0
+    key: bytes | None = None
+    """The key that `LOCK.ACQUIREANY` has got."""
 
 
 class Link:
@@ -93,6 +95,9 @@ class Link:
         return replies[0]
 
     def call_for_lease(self, command: Command, may_abandon: bool = False) -> Steps[LeaseReply]:
-        """Sends `LOCK.ACQUIRE` or `LOCK.EXTEND`, and learns the lease in the same round trip, because the server may have capped it."""
+        """Sends an acquire or `LOCK.EXTEND`, and learns the lease in the same round trip, because the server may have capped it."""
         reply = yield from self.call((*command, b"WITHTTL"), may_abandon=may_abandon)
-        return LeaseReply(*reply) if isinstance(reply, list) else LeaseReply(reply)
+        if not isinstance(reply, list):
+            return LeaseReply(reply)
+        *key, number, lease_ms = reply
+        return LeaseReply(number, lease_ms, *key)

@@ -22,6 +22,11 @@ class Waiter(Protocol):
     def is_waiting(self) -> bool: ...
 
 
+def _can_inherit(request: Request) -> bool:
+    """An heir that waits for any of several keys could get a second one."""
+    return request.is_exclusive and not request.is_leadership and not request.is_any
+
+
 class _Queue[W]:
     def __init__(self) -> None:
         # Oldest first.
@@ -47,7 +52,7 @@ class LocalQueues[W: Waiter]:
     def choose_heir(self, key: bytes, quitter: W, now: float) -> W | None:
         """Notes that `quitter` has missed its turn."""
         queue = self._queues.get(key)
-        if not queue or not quitter.request.is_exclusive or quitter.request.is_leadership:
+        if not queue or not _can_inherit(quitter.request):
             return None
         is_overloaded = now < queue.missed_at + _OVERLOAD_S
         queue.missed_at = now
@@ -55,7 +60,7 @@ class LocalQueues[W: Waiter]:
             return None
         earliest_start = now - (now - quitter.started_at) * _HEIR_AGE_PART
         for waiter in queue.waiters:
-            is_alike = waiter.request.is_exclusive and not waiter.request.is_leadership and waiter.request.priority == quitter.request.priority
+            is_alike = _can_inherit(waiter.request) and waiter.request.priority == quitter.request.priority
             if is_alike and waiter.started_at >= earliest_start and waiter.is_waiting():
                 return waiter
         return None

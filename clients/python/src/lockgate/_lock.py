@@ -67,7 +67,7 @@ class AsyncLostEvent(asyncio.Event):
 
 
 class _BaseLock:
-    """With several keys, `key`, `owner`, `fence` and `guard` are those of the first that the call has named."""
+    """With several keys, `key`, `owner`, `fence` and `guard` are those of the first that the call has named, or of the one that it has got."""
 
     def __init__(self, driver: Driver, scope: Scope, request: Request, block: object = None, parent: Acquisition | None = None) -> None:
         # A program that drops the result of `acquire` may be at work all the same, and expect the lock to last for its `ttl`.
@@ -79,7 +79,7 @@ class _BaseLock:
     @_Attribute
     def key(self) -> bytes:
         """The key on the server, with the prefix."""
-        return self._acquisition.request.keys[0].stored
+        return self._acquisition.keys[0].stored
 
     @_Attribute
     def owner(self) -> str:
@@ -93,7 +93,7 @@ class _BaseLock:
     @_Attribute
     def fences(self) -> list[int]:
         """The fence of each key, in the order of the call."""
-        return [self._acquisition.find_hold(key.stored).fence for key in self._acquisition.request.keys]
+        return [self._acquisition.find_hold(key.stored).fence for key in self._acquisition.keys]
 
     @_Attribute
     def waited(self) -> float:
@@ -114,11 +114,11 @@ class _BaseLock:
 
     def _check_database(self) -> None:
         scope = self._acquisition.scope
-        scope.database.check(scope.client, self._acquisition.request.keys[0].given)
+        scope.database.check(scope.client, self._acquisition.keys[0].given)
 
     async def _check_database_async(self) -> None:
         scope = self._acquisition.scope
-        await scope.database.check_async(scope.client, self._acquisition.request.keys[0].given)
+        await scope.database.check_async(scope.client, self._acquisition.keys[0].given)
 
     async def _acquire_async(self) -> None:
         acquisition = self._acquisition
@@ -157,7 +157,7 @@ class _BaseLock:
         if not self._acquisition.was_granted:
             raise UnavailableError("no lock can be taken while the interpreter shuts down, or by the thread that renews locks")
         if self._trace:
-            self._trace.start_hold(self.fence)
+            self._trace.start_hold(self.key, self.fence)
 
     def _raise_loss(self, error: BaseException | None = None) -> None:
         """A loss replaces the block's error, which often is only its consequence."""
@@ -169,8 +169,8 @@ class _BaseLock:
         self._raise_loss()
         # The key can still be held, by another call that has entered it.
         if self._acquisition.is_leaving:
-            error = LockLostError(f"the lock {self._acquisition.request.keys[0]} is lost: it was released")
-            error.key = self._acquisition.request.keys[0].given
+            error = LockLostError(f"the lock {self._acquisition.keys[0]} is lost: it was released")
+            error.key = self._acquisition.keys[0].given
             raise error
         return ["LOCK.GUARD", self.key, self.fence, name, *args]
 

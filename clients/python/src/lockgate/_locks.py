@@ -15,7 +15,7 @@ from ._errors import LockTimeoutError, from_client
 from ._holders import Holder, Leader, find_leader, parse_holders
 from ._lock import AsyncLock, Lock
 from ._loop_driver import LoopDriver
-from ._request import Key, Keys, LeadOptions, LockOptions, Request
+from ._request import AnyOptions, Key, Keys, LeadOptions, LockOptions, Request
 from ._thread_driver import ThreadDriver
 
 
@@ -62,7 +62,13 @@ class Locks(_BaseLocks):
 
         `key` can be a list of keys. The result also decorates functions, with or without `async`.
         """
-        request = self._request(key, options)
+        return self.__hold(self._request(key, options))
+
+    def hold_any(self, keys: Keys, **options: Unpack[AnyOptions]) -> Block[Lock]:
+        """Like `hold`, for the first of the keys that is free or becomes free. The lock's `key` says which."""
+        return self.__hold(Request.for_any(keys, options, self._to_stored))
+
+    def __hold(self, request: Request) -> Block[Lock]:
         return Block(
             lambda block: Lock(ThreadDriver.find(), self._scope, request, block),
             lambda block: AsyncLock(ThreadDriver.find(), self._scope, request, block),
@@ -70,7 +76,14 @@ class Locks(_BaseLocks):
 
     def acquire(self, key: Keys, **options: Unpack[LockOptions]) -> Lock:
         """Waits for the lock, and renews it until its `release()`."""
-        lock = Lock(ThreadDriver.find(), self._scope, self._request(key, options))
+        return self.__acquire(self._request(key, options))
+
+    def acquire_any(self, keys: Keys, **options: Unpack[AnyOptions]) -> Lock:
+        """Like `hold_any`, without a block."""
+        return self.__acquire(Request.for_any(keys, options, self._to_stored))
+
+    def __acquire(self, request: Request) -> Lock:
+        lock = Lock(ThreadDriver.find(), self._scope, request)
         lock._acquire()
         return lock
 
@@ -132,12 +145,25 @@ class AsyncLocks(_BaseLocks):
 
         `key` can be a list of keys. The result also decorates an `async def`.
         """
-        request = self._request(key, options)
+        return self.__hold(self._request(key, options))
+
+    def hold_any(self, keys: Keys, **options: Unpack[AnyOptions]) -> AsyncBlock[AsyncLock]:
+        """Like `hold`, for the first of the keys that is free or becomes free. The lock's `key` says which."""
+        return self.__hold(Request.for_any(keys, options, self._to_stored))
+
+    def __hold(self, request: Request) -> AsyncBlock[AsyncLock]:
         return AsyncBlock(lambda block: AsyncLock(LoopDriver.find(), self._scope, request, block))
 
     async def acquire(self, key: Keys, **options: Unpack[LockOptions]) -> AsyncLock:
         """Waits for the lock, and renews it until its `release()`."""
-        lock = AsyncLock(LoopDriver.find(), self._scope, self._request(key, options))
+        return await self.__acquire(self._request(key, options))
+
+    async def acquire_any(self, keys: Keys, **options: Unpack[AnyOptions]) -> AsyncLock:
+        """Like `hold_any`, without a block."""
+        return await self.__acquire(Request.for_any(keys, options, self._to_stored))
+
+    async def __acquire(self, request: Request) -> AsyncLock:
+        lock = AsyncLock(LoopDriver.find(), self._scope, request)
         await lock._acquire_async()
         return lock
 

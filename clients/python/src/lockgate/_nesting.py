@@ -34,6 +34,9 @@ async def wait_until_linked() -> None:
 
 def find_outer(inner: Acquisition) -> Acquisition | None:
     """Returns the innermost block that may wait for `inner`, and raises `DeadlockError` if one that must has a key that `inner` would wait for."""
+    # The server would answer such a call with a key that the block's owner has, so it needs an owner of its own.
+    if inner.request.is_any:
+        return None
     outer = None
     current = _tasks.find_current()
     for held, task in _find_enclosing():
@@ -47,7 +50,7 @@ def find_outer(inner: Acquisition) -> Acquisition | None:
         outer = held
         if inner.request.wait_s > 0 and (held.request.is_exclusive or inner.request.is_exclusive):
             for key in inner.request.keys:
-                if any(key.stored == held_key.stored for held_key in held.request.keys):
+                if any(key.stored == held_key.stored for held_key in held.keys):
                     error = DeadlockError(f"the lock {key} is held by an enclosing block, and locks are not re-entrant")
                     error.key = key.given
                     raise error

@@ -25,17 +25,22 @@ class LeadOptions(TypedDict, total=False):
     """Frees the lock as soon as this process dies. It is then also lost whenever its connection ends, as when its node restarts."""
 
 
-class LockOptions(LeadOptions, total=False):
+class AnyOptions(LeadOptions, total=False):
     wait: float
     """The longest wait in seconds: 30 by default, 0 for a single try, or `math.inf`."""
+    meta: str | bytes | None
+    """Text that `LOCK.INFO` and `LOCK.QUEUE` show."""
+
+
+class LockOptions(AnyOptions, total=False):
     shared: bool
     """Holds the lock beside other shared holders."""
     limit: int | None
     """Makes it a counted lock with this many permits."""
     permits: int | None
     """How many of the `limit` permits to take, 1 by default."""
-    meta: str | bytes | None
-    """Text that `LOCK.INFO` and `LOCK.QUEUE` show."""
+    supersede: int | None
+    """A version, such as a build number. The call raises `LockSupersededError` when one with a higher version has asked for the lock."""
 
 
 class LockKey(NamedTuple):
@@ -73,9 +78,11 @@ class Request:
         self.is_ephemeral = bool(options.get("ephemeral"))
         # A leadership lasts only while this process renews it.
         self.is_leadership = False
+        # The call asks for one of its keys, and not for all.
+        self.is_any = False
         # These are the options of LOCK.ACQUIRE, except for the wait and the lease. The server checks their values.
         self.options: list[bytes] = []
-        for name in ("priority", "limit", "permits", "meta"):
+        for name in ("priority", "limit", "permits", "meta", "supersede"):
             if (value := options.get(name)) is not None:
                 self.options += [name.upper().encode(), value if isinstance(value, bytes) else str(value).encode()]
         if options.get("shared"):
@@ -89,6 +96,16 @@ class Request:
         request = cls([key], LockOptions(wait=math.inf, meta=value) | cast("LockOptions", options), to_stored)
         request.options.append(b"STANDBY")
         request.is_leadership = True
+        return request
+
+    @classmethod
+    def for_any(cls, keys: Keys, options: AnyOptions, to_stored: Callable[[Any], bytes]) -> Self:
+        _check_names(options, AnyOptions.__optional_keys__, "a call for any of several locks")
+        request = cls(keys, cast("LockOptions", options), to_stored)
+        request.keys = list({key.stored: key for key in request.keys}.values())
+        # One hold asks for all of them.
+        request.sorted_keys = request.keys[:1]
+        request.is_any = True
         return request
 
     @property
@@ -109,6 +126,12 @@ class Request:
         limit_s = min(self.ttl_s, left_s) if self.is_leadership else left_s
         limit = (b"MAXHOLD", _to_ms(limit_s)) if limit_s < math.inf else ()
         return (b"TTL", _to_ms(self.ttl_s), b"EPHEMERAL" if self.is_ephemeral else b"KEEPALIVE", *limit)
+
+    def to_key_list(self) -> Command:
+        return (b"%d" % len(self.keys), *(key.stored for key in self.keys))
+
+    def find_key(self, stored: bytes) -> LockKey:
+        return next(key for key in self.keys if key.stored == stored)
 
     def covers(self, other: Request) -> bool:
         """Whether a hold of this request gives all that `other` asks for."""

@@ -21,6 +21,10 @@ def _create_tracer(api: Any, provider: Any) -> Any:
     return None if isinstance(provider, (api.ProxyTracerProvider, api.NoOpTracerProvider)) else provider.get_tracer("lockgate")
 
 
+def _to_text(key: bytes) -> str:
+    return key.decode(errors="backslashreplace")
+
+
 class Trace:
     """`lock.wait` and then `lock.hold`, below the caller's span. An exporter can block, so the driver must not call these methods."""
 
@@ -28,19 +32,18 @@ class Trace:
         self.is_holding = False
         self._tracer = tracer
         self._is_single_try = request.wait_s == 0
-        self._attributes: dict[str, str | int] = {"lock.key": request.keys[0].stored.decode(errors="backslashreplace")}
-        self._span = tracer.start_span("lock.wait", attributes=self._attributes)
+        self._span = tracer.start_span("lock.wait", attributes={"lock.key": _to_text(request.keys[0].stored)})
 
     @classmethod
     def start(cls, request: Request) -> Trace | None:
         tracer = _find_tracer()
         return cls(tracer, request) if tracer else None
 
-    def start_hold(self, fence: int) -> None:
+    def start_hold(self, key: bytes, fence: int) -> None:
         self.is_holding = True
         self._span.set_attribute("lock.fence", fence)
         self._span.end()
-        self._span = self._tracer.start_span("lock.hold", attributes=self._attributes | {"lock.fence": fence})
+        self._span = self._tracer.start_span("lock.hold", attributes={"lock.key": _to_text(key), "lock.fence": fence})
 
     def end(self, error: BaseException | None) -> None:
         """`error` is why the wait has failed, or the loss."""

@@ -52,7 +52,7 @@ impl<'a> Wait<'a> {
                     Instant::now() + RETRY_DELAY
                 }
                 Err(error) if error.code() != Some("FROZEN") || is_past(Duration::ZERO) => return Err(error),
-                Ok(None) if is_past(Duration::ZERO) => return Err(Error::timeout(&self.hold.key)),
+                Ok(None) if is_past(Duration::ZERO) => return Err(self.timeout_error()),
                 // A wait ends early if the node caps it, or does not queue.
                 _ => self.deadline.into_iter().fold(asked_at + RETRY_DELAY, Instant::min),
             };
@@ -64,13 +64,26 @@ impl<'a> Wait<'a> {
         Err(Error::new(ErrorKind::Cancelled, "the wait was abandoned"))
     }
 
+    fn timeout_error(&self) -> Error {
+        if !self.hold.options.is_any {
+            return Error::timeout(self.hold.key());
+        }
+        let keys: Vec<&str> = self.hold.keys.iter().map(|key| key.given.as_str()).collect();
+        Error::new(ErrorKind::Timeout, format!("none of the locks '{}' was free in time", keys.join("', '")))
+    }
+
     /// Makes one request, and returns a lease that is fresh enough to start work on.
     async fn ask(&mut self) -> Result<Option<Lease>, Error> {
         let Some(Reply { value, sent_at, attachment }) = self.request().await? else { return Ok(None) };
         let is_private = attachment.connection.role == Role::Private;
         self.link.home = Some(attachment);
         let (fence, mut lease) = match parse_lease(&value) {
-            Some((fence, length)) => (fence, Lease { start: sent_at, length }),
+            Some((fence, length)) => {
+                if let [key, _, _] = value.items() {
+                    self.hold.choose_key(&key.text().unwrap_or_default());
+                }
+                (fence, Lease { start: sent_at, length })
+            }
             None if value == Value::Int(0) => match self.await_grant(sent_at).await? {
                 Some(grant) => grant,
                 None => return Ok(None),
@@ -78,6 +91,9 @@ impl<'a> Wait<'a> {
             None => return Ok(None),
         };
         self.fence = Some(fence);
+        if self.is_in_doubt && self.hold.keys.len() > 1 {
+            self.release_other_keys().await?;
+        }
         // After a wait the lease may be nearly over, and `at_least` is a promise about all of it.
         let is_stale = lease.time_at(1.0) <= Instant::now() + self.hold.ttl().mul_f64(0.75)
             || !self.hold.options.at_least.is_zero();
@@ -88,13 +104,24 @@ impl<'a> Wait<'a> {
             }
         }
         if Instant::now() >= lease.time_at(0.5) {
-            let message = format!("the lease of '{}' was half over when its grant arrived", self.hold.key);
+            let message = format!("the lease of '{}' was half over when its grant arrived", self.hold.key());
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
         Ok(Some(lease))
     }
 
-    /// Sends `LOCK.ACQUIRE`. Returns `None` if the wait was abandoned.
+    /// A copy of the request can wait on another node, whose connection is still open. That node would renew a second key.
+    async fn release_other_keys(&mut self) -> Result<(), Error> {
+        let hold = self.hold;
+        let command = hold.command_for("LOCK.RELEASEALL", hold.keys.iter().filter(|key| key.stored != hold.stored_key()));
+        match self.link.call(|| command.clone(), NODE_PATIENCE).await {
+            Err(error) if error.is_transient() => Err(error),
+            // A user without this permission keeps the lock that it has got.
+            _ => Ok(()),
+        }
+    }
+
+    /// Sends the request. Returns `None` if the wait was abandoned.
     async fn request(&mut self) -> Result<Option<Reply>, Error> {
         let hold = self.hold;
         let deadline = self.deadline;
@@ -146,7 +173,7 @@ impl<'a> Wait<'a> {
         // The reply to a cancelled wait differs from that to a timeout only in its time.
         let is_early = *value == Value::Nil && sent_at.elapsed() < wait.mul_f64(0.99);
         if is_early && self.is_blocking_call_cancelled(&connection).await {
-            return Err(Error::cancelled(&self.hold.key));
+            return Err(Error::cancelled(self.hold.key()));
         }
         reply
     }
@@ -158,6 +185,7 @@ impl<'a> Wait<'a> {
         };
         match (outcome.event.as_str(), outcome.fence) {
             ("granted", Some(fence)) => {
+                self.hold.choose_key(&outcome.key);
                 Ok(Some((fence, Lease { start: sent_at.max(outcome.polled_at), length: outcome.ttl })))
             }
             ("failed", _) => {
@@ -168,7 +196,7 @@ impl<'a> Wait<'a> {
                 Err(error)
             }
             ("cancelled", _) if self.hold.has_users() && self.is_cancelled(&outcome.reason) => {
-                Err(Error::cancelled(&self.hold.key))
+                Err(Error::cancelled(self.hold.key()))
             }
             _ => Ok(None),
         }
@@ -222,7 +250,7 @@ fn time_left(deadline: Option<Instant>, longest: Duration) -> Duration {
 }
 
 fn build_request(hold: &Hold, wait: Duration, is_async: bool) -> Cmd {
-    let mut command = hold.lease_command(hold.ttl());
+    let mut command = hold.request_command();
     let options = &hold.options;
     if !wait.is_zero() {
         command.arg("WAIT").arg(to_millis(wait)).arg(is_async.then_some("ASYNC"));
@@ -230,6 +258,7 @@ fn build_request(hold: &Hold, wait: Duration, is_async: bool) -> Cmd {
     }
     command.arg(options.priority.map(|priority| ("PRIORITY", priority as u32)));
     command.arg(options.meta.as_ref().map(|meta| ("META", meta)));
+    command.arg(options.supersede.map(|version| ("SUPERSEDE", version)));
     hold.add_mode(&mut command);
     command
 }

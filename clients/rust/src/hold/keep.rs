@@ -59,7 +59,7 @@ async fn renew_until_lost(hold: &Hold, link: &mut Link) -> Loss {
         let patience = NODE_PATIENCE.min(lease.length / 10);
         tokio::select! {
             biased;
-            outcome = link.next_outcome() => match outcome.map(|outcome| to_loss(&outcome, fence)) {
+            outcome = link.next_outcome() => match outcome.map(|outcome| to_loss(&outcome, fence).filter(|_| outcome.key == hold.stored_key())) {
                 Ok(Some(loss)) => return loss,
                 Ok(None) => continue,
                 Err(_) => link.home = None,
@@ -83,7 +83,7 @@ async fn renew_until_lost(hold: &Hold, link: &mut Link) -> Loss {
             Ok(None) => return Loss::Revoked,
             Err(error) => {
                 if retry_at.replace(Instant::now() + RETRY_DELAY).is_none() {
-                    tracing::warn!("the lock '{}' could not be renewed, which is tried again: {error}", hold.key);
+                    tracing::warn!("the lock '{}' could not be renewed, which is tried again: {error}", hold.key());
                 }
                 if error.has_lasting_cause() {
                     hold.refuse_renewal(error);

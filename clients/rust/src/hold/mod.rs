@@ -13,6 +13,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use self::state::{End, Hold};
+use crate::connection::ANY_KEY;
 use crate::error::{Error, ErrorKind, Loss};
 use crate::link::Link;
 use crate::owner::Turn;
@@ -26,7 +27,8 @@ pub(crate) async fn run(hold: Arc<Hold>, turn: Turn, deadline: Option<Instant>, 
             hold.lose(Loss::Closed);
         }
     });
-    let mut link = Link::new(&hold.session, &hold.stored_key, &hold.owner.name);
+    let listener_key = if hold.options.is_any { ANY_KEY } else { hold.stored_key() };
+    let mut link = Link::new(&hold.session, listener_key, &hold.owner.name);
     let mut wait = acquire::Wait::new(&hold, &mut link, deadline);
     let result = wait.run().await;
     let fence = wait.fence;
@@ -39,7 +41,7 @@ pub(crate) async fn run(hold: Arc<Hold>, turn: Turn, deadline: Option<Instant>, 
             }
             keep::keep(&hold, &mut link).await;
         }
-        Err(error) => hold.refuse(error.with_key(&hold.key)),
+        Err(error) => hold.refuse(error.with_key(hold.key())),
     }
     let has_stragglers = link.has_stragglers();
     let end = match hold.expires_at() {
@@ -51,7 +53,7 @@ pub(crate) async fn run(hold: Arc<Hold>, turn: Turn, deadline: Option<Instant>, 
     };
     link.home = None;
     if is_in_doubt || end != End::Released || link.has_stragglers() {
-        hold.owner.retire(&hold.stored_key);
+        hold.owner.retire(hold.stored_key());
     }
     drop(turn);
     hold.finish(end);

@@ -16,11 +16,11 @@ use crate::session::RETRY_DELAY;
 pub(super) async fn release(hold: &Hold, link: &mut Link, fence: Option<u64>) -> End {
     let give_up_at = Instant::now() + hold.options.ttl;
     let sent_before = link.sent_count;
-    let command = || hold.command("LOCK.RELEASE").arg(fence.map(|fence| ("FENCE", fence))).take();
+    let command = || hold.release_command(fence);
     let error = loop {
         let was_held = match link.call(command, NODE_PATIENCE / 2).await {
             // An earlier copy may have released the lock and lost its reply.
-            Ok(reply) => Ok(reply.value == Value::Int(1) || link.sent_count > sent_before + 1 || hold.is_swept()),
+            Ok(reply) => Ok(matches!(reply.value, Value::Int(1..)) || link.sent_count > sent_before + 1 || hold.is_swept()),
             Err(error) if error.shows_data() => Ok(false),
             Err(error) if error.is_denial() => release_by_disconnect(hold, link).await,
             Err(error) => Err(error),
@@ -38,7 +38,7 @@ pub(super) async fn release(hold: &Hold, link: &mut Link, fence: Option<u64>) ->
         }
     };
     if hold.granted().is_some() {
-        tracing::warn!("the lock '{}' could not be released, and is left to expire: {error}", hold.key);
+        tracing::warn!("the lock '{}' could not be released, and is left to expire: {error}", hold.key());
     }
     stop_renewals(link);
     End::Unconfirmed

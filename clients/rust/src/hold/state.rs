@@ -1,6 +1,7 @@
 //! What a hold's task and its users share, and the commands that follow from it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use redis::{Cmd, cmd};
@@ -80,11 +81,18 @@ impl State {
     }
 }
 
-pub(crate) struct Hold {
+pub(crate) struct Key {
     /// As the call has named it.
-    pub key: String,
+    pub given: String,
     /// With the prefix.
-    pub stored_key: String,
+    pub stored: String,
+}
+
+pub(crate) struct Hold {
+    /// More than one if the call asks for any of them.
+    pub keys: Vec<Key>,
+    /// The index of the key that was granted, and 0 until then.
+    key_index: AtomicUsize,
     pub owner: Arc<Owner>,
     pub options: Arc<Options>,
     pub session: Arc<Session>,
@@ -98,12 +106,12 @@ pub(crate) struct Hold {
 
 impl Hold {
     /// The hold starts with one user.
-    pub fn new(key: &str, stored_key: String, owner: Arc<Owner>, options: Arc<Options>, session: Arc<Session>) -> Self {
+    pub fn new(keys: Vec<Key>, owner: Arc<Owner>, options: Arc<Options>, session: Arc<Session>) -> Self {
         let state = watch::Sender::new(State { user_count: 1, ..State::default() });
         let runtime = Handle::current();
         Hold {
-            key: key.to_owned(),
-            stored_key,
+            keys,
+            key_index: AtomicUsize::new(0),
             owner,
             options,
             session,
@@ -111,6 +119,21 @@ impl Hold {
             runtime,
             suspicion: Notify::new(),
             state,
+        }
+    }
+
+    pub fn key(&self) -> &str {
+        &self.keys[self.key_index.load(Ordering::Acquire)].given
+    }
+
+    pub fn stored_key(&self) -> &str {
+        &self.keys[self.key_index.load(Ordering::Acquire)].stored
+    }
+
+    /// Notes which of its keys the node has granted.
+    pub fn choose_key(&self, stored_key: &str) {
+        if let Some(index) = self.keys.iter().position(|key| key.stored == stored_key) {
+            self.key_index.store(index, Ordering::Release);
         }
     }
 
@@ -236,7 +259,7 @@ impl Hold {
 
     pub fn to_error(&self, loss: Loss) -> Error {
         let refusal = self.state.borrow().renewal_refusal.clone().filter(|_| loss == Loss::Expired);
-        refusal.into_iter().fold(Error::lost(&self.key, loss), Error::caused_by)
+        refusal.into_iter().fold(Error::lost(self.key(), loss), Error::caused_by)
     }
 
     /// Timers are late while the runtime is blocked, so whoever depends on the lease reads the clock.
@@ -322,13 +345,38 @@ impl Hold {
     /// A command that starts with the key and the owner.
     pub fn command(&self, name: &str) -> Cmd {
         let mut command = cmd(name);
-        command.arg(&self.stored_key).arg(&self.owner.name);
+        command.arg(self.stored_key()).arg(&self.owner.name);
         command
+    }
+
+    /// A command that starts with the number of `keys`, those keys and the owner.
+    pub fn command_for<'a>(&self, name: &str, keys: impl IntoIterator<Item = &'a Key>) -> Cmd {
+        let keys: Vec<&str> = keys.into_iter().map(|key| key.stored.as_str()).collect();
+        cmd(name).arg(keys.len()).arg(keys).arg(&self.owner.name).take()
+    }
+
+    /// Without a fence, it also ends whatever a request without a reply may have got.
+    pub fn release_command(&self, fence: Option<u64>) -> Cmd {
+        match fence {
+            None if self.options.is_any => self.command_for("LOCK.RELEASEALL", &self.keys),
+            _ => self.command("LOCK.RELEASE").arg(fence.map(|fence| ("FENCE", fence))).take(),
+        }
+    }
+
+    /// The first request, without its wait and the options that only a grant needs.
+    pub fn request_command(&self) -> Cmd {
+        match self.options.is_any {
+            true => self.add_lease(self.command_for("LOCK.ACQUIREANY", &self.keys), self.ttl()),
+            false => self.lease_command(self.ttl()),
+        }
     }
 
     /// `LOCK.ACQUIRE` with the options that a request and a renewal share.
     pub fn lease_command(&self, ttl: Duration) -> Cmd {
-        let mut command = self.command("LOCK.ACQUIRE");
+        self.add_lease(self.command("LOCK.ACQUIRE"), ttl)
+    }
+
+    fn add_lease(&self, mut command: Cmd, ttl: Duration) -> Cmd {
         command.arg("TTL").arg(to_millis(ttl)).arg("WITHTTL");
         if self.options.is_bound() {
             command.arg(if self.options.is_ephemeral { "EPHEMERAL" } else { "KEEPALIVE" });

@@ -34,7 +34,7 @@ pub(super) fn watch(hold: &Arc<Hold>) {
     }
     match &*SWEEPER {
         Ok(sweeper) => drop(sweeper.send(Arc::downgrade(hold))),
-        Err(error) => tracing::warn!("the lock '{}' is released only while its runtime runs: {error}", hold.key),
+        Err(error) => tracing::warn!("the lock '{}' is released only while its runtime runs: {error}", hold.key()),
     }
 }
 
@@ -91,13 +91,13 @@ struct Sweep {
 impl Sweep {
     fn prepare(hold: &Hold) -> Option<Self> {
         // The task may end before these commands arrive, and they must not reach the owner's next call.
-        hold.owner.retire(&hold.stored_key);
-        let fence = hold.granted().map(|grant| ("FENCE", grant.fence));
+        hold.owner.retire(hold.stored_key());
+        let fence = hold.granted().map(|grant| grant.fence);
         hold.mark_swept().then(|| Sweep {
-            key: hold.key.clone(),
+            key: hold.key().to_owned(),
             session: hold.session.clone(),
             cancel: fence.is_none().then(|| hold.command("LOCK.CANCEL")),
-            release: hold.command("LOCK.RELEASE").arg(fence).take(),
+            release: hold.release_command(fence),
         })
     }
 
