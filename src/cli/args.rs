@@ -11,7 +11,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use super::point_in_time::PointInTime;
 use lockgate_config::units;
-use lockgate_core::domain::owner_matches;
+use lockgate_core::domain::{PriorityLevel, owner_matches};
 use lockgate_core::mode::LIMIT_MAX;
 
 /// The `--version` text. `build.rs` supplies the commit.
@@ -21,6 +21,9 @@ const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"
 pub(super) const EXEC_CHILD_SUBCOMMAND: &str = "exec-command";
 /// `EX_TEMPFAIL` from sysexits.h.
 const EXIT_WAIT_TIMED_OUT: u8 = 75;
+/// The limits of `LOCK.ACQUIREANY` and `SUPERSEDE`.
+const ANY_KEYS_MAX: usize = 128;
+const VERSION_MAX: u64 = (1 << 53) - 1;
 /// A century. flock takes any number of seconds, and scripts give a huge one to wait without an end.
 const WAIT_MAX_S: f64 = 3_153_600_000.0;
 
@@ -113,7 +116,8 @@ pub(super) enum CliCommand {
     },
     /// Wait for a lock, run a command while holding it, then release it
     ///
-    /// Exits with the command's status, or 75 if the wait timed out. The fencing token is in LOCKGATE_FENCE. The lock is
+    /// Exits with the command's status, 75 if the wait timed out, or 76 if it was superseded. The lock's key is in LOCKGATE_KEY, and
+    /// its fencing token in LOCKGATE_FENCE. The lock is
     /// held until the command and the processes that it left running have exited, except for daemons. If it is lost or cannot
     /// be renewed, they get SIGTERM, then SIGKILL after the grace period. If the node stops or fails, the lock moves to another node.
     // As with flock, the last of a repeated flag counts, and a flag can be abbreviated.
@@ -194,8 +198,14 @@ pub(super) enum CliCommand {
 #[derive(Args, Clone)]
 pub(super) struct LockRequest {
     /// The lock; a file's path is a name like any other
-    #[arg(value_parser = parse_key)]
-    pub key: String,
+    #[arg(value_parser = parse_key, required_unless_present = "any")]
+    key: Option<String>,
+    /// In place of KEY: take the first of these locks that is free or becomes free
+    #[arg(long, value_name = "KEY,KEY...", value_parser = parse_key_list, conflicts_with_all = ["key", "shared", "limit", "supersede"])]
+    any: Option<KeyList>,
+    /// A version, such as a build number; exit with 76 when a call with a higher one has asked for the lock
+    #[arg(long, value_name = "N", value_parser = parse_version, allow_negative_numbers = true)]
+    pub supersede: Option<u64>,
     /// How long to wait for the lock; a plain number means seconds
     #[arg(short, long, visible_alias = "timeout", value_name = "TIME", default_value = "5m", value_parser = parse_seconds)]
     wait: Duration,
@@ -205,7 +215,7 @@ pub(super) struct LockRequest {
     /// The exit status if the lock is not acquired in time
     #[arg(short = 'E', long, value_name = "N", default_value_t = EXIT_WAIT_TIMED_OUT)]
     pub conflict_exit_code: u8,
-    /// Say nothing if the lock is not acquired in time
+    /// Say nothing while waiting, or if the wait times out or is superseded
     #[arg(short, long)]
     pub quiet: bool,
     /// Text to store with the lock, such as a job's URL; anyone who can read the key sees it
@@ -228,7 +238,25 @@ pub(super) struct LockRequest {
     pub priority: Option<String>,
 }
 
+/// Keys that are all different.
+#[derive(Clone)]
+struct KeyList(Vec<String>);
+
 impl LockRequest {
+    /// The lock, or those of `--any`. There is at least one.
+    pub fn keys(&self) -> &[String] {
+        self.any.as_ref().map_or(self.key.as_slice(), |KeyList(keys)| keys)
+    }
+
+    pub fn is_any(&self) -> bool {
+        self.any.is_some()
+    }
+
+    /// The keys as the user has given them.
+    pub fn name(&self) -> String {
+        self.keys().join(",")
+    }
+
     pub fn wait(&self) -> Duration {
         if self.nonblock { Duration::ZERO } else { self.wait }
     }
@@ -288,6 +316,17 @@ pub(super) struct HeldLock {
     pub fence: Option<String>,
 }
 
+/// A call in a queue.
+#[derive(Args)]
+pub(super) struct Waiter {
+    /// The lock
+    #[arg(value_parser = parse_key)]
+    pub key: String,
+    /// The waiter's whole name, as 'locks queue' shows it
+    #[arg(value_parser = parse_selector)]
+    pub owner: String,
+}
+
 /// Which running Lockgate is asked.
 #[derive(Args, Clone)]
 pub(super) struct ConnectArgs {
@@ -338,8 +377,8 @@ pub(super) enum LocksCommand {
     History(HistoryOptions),
     /// Wait for a lock, print its fence and leave it held, as for the later steps of a CI job; needs a running Lockgate
     ///
-    /// Exits with 75 if the wait timed out, and with 1 if another invocation holds or awaits the lock under this owner. Nothing
-    /// renews the lock, so its lease must outlast the work.
+    /// With --any, it prints the key before the fence. Exits with 75 if the wait timed out, with 76 if it was superseded, and with 1
+    /// if another invocation holds or awaits the lock under this owner. Nothing renews the lock, so its lease must outlast the work.
     #[command(args_override_self = true, infer_long_args = true)]
     Acquire {
         #[command(flatten)]
@@ -361,6 +400,28 @@ pub(super) enum LocksCommand {
     },
     /// Release a lock; exits with 1 if the owner does not hold it; needs a running Lockgate
     Release(HeldLock),
+    /// List the waiters of a lock, next first; needs a running Lockgate
+    Queue {
+        /// The lock
+        #[arg(value_parser = parse_key)]
+        key: String,
+        /// The maximum number of waiters [default: all]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        count: Option<u32>,
+        /// Print the waiters as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// End a wait; exits with 1 if the owner is not waiting; needs a running Lockgate
+    Cancel(Waiter),
+    /// Change the priority of a wait; exits with 1 if the owner is not waiting; needs a running Lockgate
+    Promote {
+        #[command(flatten)]
+        waiter: Waiter,
+        /// low, normal, high or critical
+        #[arg(value_parser = parse_level)]
+        level: PriorityLevel,
+    },
     /// Force-release locks; each goes to its next waiter
     ///
     /// With --owner, --client or --match, it lists the locks and asks first, and frees none that has changed hands since it was listed.
@@ -387,6 +448,9 @@ pub(super) enum LocksCommand {
         /// End the freeze after this long [default: when it is thawed]
         #[arg(long, value_name = "TIME", value_parser = duration)]
         ttl: Option<Duration>,
+        /// Still grant calls of this priority or higher: normal, high or critical
+        #[arg(long, value_name = "LEVEL", value_parser = parse_level)]
+        allow: Option<PriorityLevel>,
     },
     /// End a freeze; needs a running Lockgate
     Thaw {
@@ -527,6 +591,27 @@ fn parse_fence(text: &str) -> anyhow::Result<String> {
 fn parse_key(text: &str) -> anyhow::Result<String> {
     ensure!(!text.is_empty(), "the key is empty, perhaps from an unset variable; name the lock");
     Ok(text.to_owned())
+}
+
+fn parse_key_list(text: &str) -> anyhow::Result<KeyList> {
+    let mut keys = Vec::new();
+    for key in text.split(',') {
+        ensure!(key == key.trim(), "a key begins or ends with a space; put only commas between the keys");
+        if !keys.iter().any(|known| known == key) {
+            keys.push(parse_key(key)?);
+        }
+        ensure!(keys.len() <= ANY_KEYS_MAX, "these are too many keys; name at most {ANY_KEYS_MAX}");
+    }
+    Ok(KeyList(keys))
+}
+
+fn parse_version(text: &str) -> anyhow::Result<u64> {
+    let version = text.parse().ok().filter(|version| *version <= VERSION_MAX);
+    version.with_context(|| format!("use a whole number from 0 to {VERSION_MAX}, such as a build number"))
+}
+
+fn parse_level(text: &str) -> anyhow::Result<PriorityLevel> {
+    PriorityLevel::parse(text.as_bytes()).context("use low, normal, high or critical")
 }
 
 fn parse_selector(text: &str) -> anyhow::Result<String> {

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::fields::{map_bytes, map_items, map_u64};
 use super::table::{escape_truncated, format_duration_ms, format_utc};
+use lockgate_core::text::escape;
 use lockgate_telemetry::events::bytes_to_json;
 
 pub(super) struct FreezeRow {
@@ -14,6 +15,8 @@ pub(super) struct FreezeRow {
     since_ms: u64,
     /// `None` for a freeze that lasts until it is thawed.
     ttl_ms: Option<u64>,
+    /// The lowest priority that is still granted.
+    allowed: Option<Vec<u8>>,
     /// `None` from an older node.
     pub waiters: Option<u64>,
     pub queues: Vec<FrozenQueue>,
@@ -43,6 +46,7 @@ impl FreezeRow {
             user,
             since_ms: map_u64(freeze, "since").unwrap_or(0),
             ttl_ms: map_u64(freeze, "ttl"),
+            allowed: map_bytes(freeze, "allow"),
             waiters: map_u64(freeze, "waiters"),
             queues: queues.collect(),
         }
@@ -53,13 +57,15 @@ impl FreezeRow {
         let [pattern, reason, user] = [&self.pattern, &self.reason, &self.user].map(|text| escape_truncated(text, 100));
         let waiting = self.waiters.map(|count| format!(" ({count} waiting)")).unwrap_or_default();
         let left = self.ttl_ms.map(|ms| format!(", {} left", format_duration_ms(ms))).unwrap_or_default();
-        format!("{pattern}{waiting}: {reason}, by {user} since {}{left}", format_utc(self.since_ms))
+        let allowed = self.allowed.as_ref().map(|level| format!(", allows {}", escape(level))).unwrap_or_default();
+        format!("{pattern}{waiting}: {reason}, by {user} since {}{left}{allowed}", format_utc(self.since_ms))
     }
 
     pub(super) fn to_json(&self) -> serde_json::Value {
         json!({
             "match": bytes_to_json(&self.pattern), "reason": bytes_to_json(&self.reason), "user": bytes_to_json(&self.user),
             "since": self.since_ms, "ttl_ms": self.ttl_ms, "waiters": self.waiters,
+            "allow": self.allowed.as_deref().map(bytes_to_json),
         })
     }
 }

@@ -34,7 +34,7 @@ mod usage;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{ArgMatches, FromArgMatches};
+use clap::{ArgMatches, Command, FromArgMatches};
 
 use crate::app::{self, ServeError};
 use args::{AuditCommand, CliArgs, CliCommand, ConfigCommand, ConnectArgs};
@@ -65,8 +65,18 @@ pub fn run() -> ExitCode {
 }
 
 fn parse_arguments() -> Result<(CliArgs, ArgMatches), clap::Error> {
-    let matches = help::command().try_get_matches()?;
+    let matches = command_for_exec_any().unwrap_or_else(help::command).try_get_matches()?;
     Ok((CliArgs::from_arg_matches(&matches)?, matches))
+}
+
+/// `exec --any` has no key, so its first positional argument begins the command. Clap cannot make a position depend on a flag, and so
+/// this returns another definition if the arguments have that form.
+fn command_for_exec_any() -> Option<Command> {
+    std::env::args_os().find(|argument| argument.as_encoded_bytes().starts_with(b"--an"))?;
+    let without_key = |exec: Command| exec.mut_arg("key", |key| key.long("key").hide(true));
+    let command = help::command().mut_subcommand("exec", without_key);
+    let matches = command.clone().ignore_errors(true).try_get_matches().ok()?;
+    matches.subcommand_matches("exec")?.contains_id("any").then_some(command)
 }
 
 fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {

@@ -15,6 +15,8 @@ use lockgate_telemetry::log::print_error;
 pub(super) const EXIT_FAILURE: u8 = 1;
 /// Exit code for an invalid command line.
 pub(super) const EXIT_USAGE: u8 = 2;
+/// Exit code for a wait that a higher version has ended.
+const EXIT_SUPERSEDED: u8 = 76;
 
 /// The result of a subcommand. `Err` holds only the exit code, because the error message has already been printed.
 pub(super) type CliResult<T = ()> = Result<T, ExitCode>;
@@ -50,16 +52,29 @@ pub(super) fn usage_error(message: &str) -> ExitCode {
 pub(super) fn report_busy_lock(request: &LockRequest, freeze: Option<String>) -> ExitCode {
     let wait = request.wait();
     let within = if wait.is_zero() { String::new() } else { format!(" within {}", format_duration(wait)) };
-    let state = freeze.map_or_else(|| format!("was not free{within}"), |why| format!("is frozen: {why}"));
+    let keys = request.keys().join("', '");
     if !request.quiet {
-        print_error(format!("'{}' {state}", request.key));
+        print_error(match (freeze, request.keys()) {
+            (None, [_]) => format!("'{keys}' was not free{within}"),
+            (None, _) => format!("none of '{keys}' was free{within}"),
+            (Some(why), [_]) => format!("'{keys}' is frozen: {why}"),
+            (Some(why), _) => format!("all of '{keys}' are frozen: {why}"),
+        });
     }
     ExitCode::from(request.conflict_exit_code)
 }
 
+/// Takes the node's error, which names both versions.
+pub(super) fn report_superseded_wait(request: &LockRequest, error: &str) -> ExitCode {
+    if !request.quiet {
+        print_error(format!("superseded: {}", error.trim_start_matches("SUPERSEDED ")));
+    }
+    ExitCode::from(EXIT_SUPERSEDED)
+}
+
 /// The exit code is not that of a busy lock, after which a script may try again or go on.
 pub(super) fn report_cancelled_wait(request: &LockRequest) -> ExitCode {
-    fail(format!("the wait for '{}' was cancelled", request.key))
+    fail(format!("the wait for '{}' was cancelled", request.name()))
 }
 
 /// Why an answer lacks a part of what was asked for.

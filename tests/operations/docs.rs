@@ -323,7 +323,10 @@ fn run_tutorial(name: &str, sessions: usize, more: &[(&str, &str)]) {
             .env("LOCKGATE_CONNECT", format!("redis://{}", lockgate.addr()))
             .output()
             .unwrap();
-        let wrote = String::from_utf8_lossy(&output.stdout).into_owned();
+        // On a busy machine, a short wait of `exec` can get long enough for its notice.
+        let wrote = String::from_utf8_lossy(&output.stdout);
+        let wrote: String =
+            wrote.split_inclusive('\n').filter(|line| !line.starts_with("lockgate: waiting for ")).collect();
         let reported: String =
             block.text.lines().filter(|line| !line.starts_with("$ ")).map(|line| format!("{line}\n")).collect();
         assert_eq!(masked(&wrote), masked(&reported), "{name}:\n{script}");
@@ -383,6 +386,11 @@ fn the_tutorials_do_what_they_say() {
     run_tutorial("shell.md", 3, &[]);
     run_tutorial("readers-and-writer.md", 1, &[]);
     run_tutorial("job-limit.md", 4, &[]);
+}
+
+#[test]
+fn the_deploy_queue_of_the_tutorial_works() {
+    run_tutorial("deploy-queue.md", 3, &[]);
 }
 
 /// Runs a line of the shell tutorial in `folder`, with nothing of this process's environment.

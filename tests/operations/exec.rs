@@ -6,6 +6,7 @@ mod leases;
 mod leftovers;
 mod nodes;
 mod processes;
+mod queues;
 mod reconnections;
 mod terminal;
 
@@ -90,7 +91,7 @@ fn state(pid: u32) -> Option<char> {
     stat.rsplit_once(") ")?.1.chars().next().filter(|state| !matches!(state, 'Z' | 'X'))
 }
 
-/// Waits for the process to exit, and returns its exit code and output.
+/// Waits for the process to exit, and returns its exit code and output, without the notice that only a long wait has.
 #[track_caller]
 fn wait_for_exit(mut child: Child) -> (Option<i32>, String) {
     let status = poll_until(Duration::from_secs(20), || child.try_wait().unwrap());
@@ -101,6 +102,7 @@ fn wait_for_exit(mut child: Child) -> (Option<i32>, String) {
     let mut err = String::new();
     child.stdout.take().unwrap().read_to_string(&mut out).unwrap();
     child.stderr.take().unwrap().read_to_string(&mut err).unwrap();
+    let err: String = err.split_inclusive('\n').filter(|line| !line.starts_with("lockgate: waiting for ")).collect();
     (status.unwrap_or_else(|| panic!("it did not end: {out}{err}")).code(), out + &err)
 }
 

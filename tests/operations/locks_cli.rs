@@ -3,6 +3,7 @@
 mod bulk_force;
 mod incomplete;
 mod profile;
+mod queues;
 mod steps;
 mod through_node;
 

@@ -339,8 +339,15 @@ impl Connection {
                 let event = "lost".to_owned();
                 let polled_at = Instant::now();
                 let connection = self.clone();
-                let outcome =
-                    Outcome { event, key: text(0), fence: None, ttl: Duration::ZERO, reason: text(2), polled_at, connection };
+                let outcome = Outcome {
+                    event,
+                    key: text(0),
+                    fence: None,
+                    ttl: Duration::ZERO,
+                    reason: text(2),
+                    polled_at,
+                    connection,
+                };
                 self.deliver(text(1), outcome);
             }
         }
@@ -350,7 +357,9 @@ impl Connection {
     fn deliver(&self, owner: String, outcome: Outcome) {
         let state = self.state.lock();
         let name = (outcome.key.clone(), owner);
-        if let Some((mailbox, _)) = state.mailboxes.get(&name).or_else(|| state.mailboxes.get(&(ANY_KEY.to_owned(), name.1))) {
+        if let Some((mailbox, _)) =
+            state.mailboxes.get(&name).or_else(|| state.mailboxes.get(&(ANY_KEY.to_owned(), name.1)))
+        {
             let _ = mailbox.send(outcome);
         }
     }

@@ -204,7 +204,12 @@ impl Acquire {
     }
 
     /// One hold asks for all of the keys. No other call has its owner yet.
-    async fn take_any(&self, owner: Arc<Owner>, options: &Arc<Options>, deadline: Option<Instant>) -> Result<Entry, Error> {
+    async fn take_any(
+        &self,
+        owner: Arc<Owner>,
+        options: &Arc<Options>,
+        deadline: Option<Instant>,
+    ) -> Result<Entry, Error> {
         let mut seen = HashSet::new();
         let keys: Vec<&str> = self.keys.iter().map(String::as_str).filter(|key| seen.insert(*key)).collect();
         for key in &keys {

@@ -116,7 +116,10 @@ impl Options {
     /// Checks the times that the package computes with, and which options go together. The server checks the other values.
     pub fn validate(&self) -> Result<(), Error> {
         if self.is_any && (self.mode != Mode::default() || self.supersede.is_some()) {
-            return Err(Error::new(ErrorKind::Invalid, "acquire_any takes none of shared, limit, permits and supersede"));
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                "acquire_any takes none of shared, limit, permits and supersede",
+            ));
         }
         let times = [
             ("ttl", Some(self.ttl)),

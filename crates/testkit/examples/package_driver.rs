@@ -74,6 +74,9 @@ impl Driver {
         let id = text(&request.fields["id"]);
         let key = text(&request.fields["key"]);
         match text(&request.fields["op"]) {
+            "hold" if request.fields["is_any"] == true => {
+                self.hold(self.locks.acquire_any(texts(&request.fields["key"])), request).await
+            }
             "hold" => self.hold(self.locks.acquire_all(texts(&request.fields["key"])), request).await,
             "lead" => self.lead(request).await,
             "leader" => emit_leader(id, self.locks.leader(key).await.unwrap()),
@@ -206,6 +209,7 @@ fn with_options(call: Acquire, options: &Value) -> Acquire {
             "priority" => call.priority(text(value).parse().unwrap()),
             "limit" => call.limit(count()),
             "permits" => call.permits(count()),
+            "supersede" => call.supersede(value.as_u64().unwrap()),
             "meta" => call.meta(text(value)),
             _ => panic!("no such option: {name}"),
         }
@@ -222,7 +226,7 @@ async fn finish(id: &str, cancelled: oneshot::Receiver<()>, block: impl Future<O
 }
 
 fn describe_grant(lock: &Lock) -> Value {
-    json!({ "fence": lock.fence(), "owner": lock.owner(), "waited": lock.waited().as_secs_f64() })
+    json!({ "key": lock.key(), "fence": lock.fence(), "owner": lock.owner(), "waited": lock.waited().as_secs_f64() })
 }
 
 /// Gives an error the name that it has in Python.
@@ -233,6 +237,7 @@ fn describe(result: Result<(), Error>) -> Value {
         ErrorKind::Deadlock => "DeadlockError",
         ErrorKind::Lost(_) => "LockLostError",
         ErrorKind::Cancelled => "LockCancelledError",
+        ErrorKind::Superseded => "LockSupersededError",
         ErrorKind::Unavailable => "UnavailableError",
         ErrorKind::UnsupportedServer => "UnsupportedServerError",
         ErrorKind::Invalid => "ValueError",

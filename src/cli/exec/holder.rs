@@ -35,6 +35,7 @@ pub(super) enum SupervisorEvent {
     WrapperDied,
     NotAcquired(AcquireError),
     Acquired {
+        key: String,
         fence: u64,
     },
     Confirmed(ConfirmedLease),
@@ -49,6 +50,8 @@ pub(super) enum AcquireError {
     /// Has the reason if the lock is frozen.
     TimedOut(Option<String>),
     Cancelled,
+    /// Has the node's error.
+    Superseded(String),
     /// Each node that was asked, with its error.
     Failed(Vec<(ServerTarget, io::Error)>),
     Refused(String),
@@ -104,7 +107,7 @@ impl Holder {
             );
         };
         let ends_at = Instant::now() + self.options.at_least.unwrap_or_default();
-        send(SupervisorEvent::Acquired { fence: lock.fence() });
+        send(SupervisorEvent::Acquired { key: lock.key().to_owned(), fence: lock.fence() });
         let has_job_started = tokio::select! {
             has_job_started = job_ended => has_job_started == Ok(true),
             () = self.report_lease(&lock, send) => unreachable!("it never ends"),
@@ -163,7 +166,10 @@ impl Holder {
     fn request(&self) -> Result<Acquire, Error> {
         let ExecOptions { lock, ttl, at_least, .. } = &self.options;
         let renew_every = (*ttl / RENEWALS_PER_LEASE).max(CHECK_INTERVAL.min(*ttl / RENEWALS_PER_SHORT_LEASE));
-        let request = self.locks.acquire(&lock.key).owner(&self.owner).wait(lock.wait()).ttl(*ttl);
+        let request =
+            if lock.is_any() { self.locks.acquire_any(lock.keys()) } else { self.locks.acquire_all(lock.keys()) };
+        let request = lock.supersede.into_iter().fold(request, Acquire::supersede);
+        let request = request.owner(&self.owner).wait(lock.wait()).ttl(*ttl);
         let request =
             request.at_least(at_least.unwrap_or_default()).renew_every(renew_every).check_every(CHECK_INTERVAL);
         let request = if lock.shared { request.shared() } else { request };
@@ -218,6 +224,7 @@ impl Holder {
         match (error.kind(), failures.collect::<Vec<_>>()) {
             (ErrorKind::Timeout, _) => AcquireError::TimedOut(None),
             (ErrorKind::Cancelled, _) => AcquireError::Cancelled,
+            (ErrorKind::Superseded, _) => AcquireError::Superseded(error.to_string()),
             _ if error.code() == Some("FROZEN") => {
                 AcquireError::TimedOut(error.to_string().strip_prefix("FROZEN ").map(str::to_owned))
             }

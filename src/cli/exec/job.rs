@@ -54,7 +54,7 @@ pub(super) struct SupervisedJob {
 impl SupervisedJob {
     /// Spawns the child that will exec the command, then moves this process (the supervisor) to a new session. The child waits for
     /// [`SupervisedJob::start`], so the command never runs while a signal to its process group could also hit the supervisor.
-    pub fn spawn(holder: &Holder, fence: u64) -> io::Result<SupervisedJob> {
+    pub fn spawn(holder: &Holder, key: &str, fence: u64) -> io::Result<SupervisedJob> {
         prctl::set_child_subreaper(true)?;
         let process_group = getpgrp();
         let session = getsid(None)?;
@@ -64,7 +64,7 @@ impl SupervisedJob {
             .env_remove(SupervisorArgs::ENV_VAR)
             .env(SUPERVISOR_PID_ENV_VAR, getpid().to_string())
             .env("LOCKGATE_FENCE", fence.to_string())
-            .env("LOCKGATE_KEY", &holder.options.lock.key)
+            .env("LOCKGATE_KEY", key)
             .env("LOCKGATE_OWNER", &holder.owner)
             .spawn()?;
         setsid()?;

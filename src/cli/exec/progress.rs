@@ -1,4 +1,4 @@
-//! The line that `lockgate exec` shows on a terminal while it waits.
+//! What `lockgate exec` says while it waits: a line that a terminal keeps up to date, or a single one for a log.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Weak};
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use redis::Value;
 
 use crate::cli::args::ExecOptions;
-use crate::cli::client::{ServerTarget, ValueExt};
+use crate::cli::client::{BlockingClient, ServerTarget, ValueExt};
 use crate::cli::direct::REPLY_TIMEOUT;
 use crate::cli::fields::describe_holders;
 use crate::cli::table::{escape_truncated, format_duration_ms, now_ms};
@@ -19,9 +19,11 @@ const MAX_HOLDER_NAME_CHARS: usize = 40;
 /// How often the queue position is refreshed on a terminal.
 const QUEUE_POSITION_REFRESH: Duration = Duration::from_secs(1);
 /// A free lock is granted sooner, and so needs no second connection.
-const FIRST_DELAY: Duration = Duration::from_millis(100);
+const TERMINAL_DELAY: Duration = Duration::from_millis(100);
+/// A shorter wait is not worth a line in a log.
+const LOG_DELAY: Duration = Duration::from_secs(2);
 
-/// Shows the queue position on the terminal. Dropping it erases the line, without waiting for a node that hangs.
+/// Shows the queue position. Dropping it erases the line on a terminal, without waiting for a node that hangs.
 pub(super) struct Progress(Arc<Mutex<Line>>);
 
 #[derive(PartialEq, Eq)]
@@ -31,21 +33,26 @@ enum Line {
     Closed,
 }
 
+/// The wait that is reported.
+struct Reporter {
+    keys: Vec<String>,
+    owner: String,
+    is_terminal: bool,
+    line: Weak<Mutex<Line>>,
+}
+
 impl Progress {
     pub fn show(ExecOptions { lock, .. }: &ExecOptions, owner: &str, nodes: &[ServerTarget]) -> Self {
         let line = Arc::new(Mutex::new(Line::Empty));
-        if !lock.quiet && !lock.wait().is_zero() && io::stderr().is_terminal() {
-            let key = lock.key.clone();
-            let owner = owner.to_owned();
+        if !lock.quiet && !lock.wait().is_zero() {
+            let reporter = Reporter {
+                keys: lock.keys().to_vec(),
+                owner: owner.to_owned(),
+                is_terminal: io::stderr().is_terminal(),
+                line: Arc::downgrade(&line),
+            };
             let nodes = nodes.to_vec();
-            let line = Arc::downgrade(&line);
-            let _ = std::thread::Builder::new().spawn(move || {
-                std::thread::sleep(FIRST_DELAY);
-                for node in nodes.iter().cycle().take_while(|_| line.strong_count() > 0) {
-                    let _ = follow_position(node, key.as_bytes(), &owner, &line);
-                    std::thread::sleep(QUEUE_POSITION_REFRESH);
-                }
-            });
+            let _ = std::thread::Builder::new().spawn(move || reporter.run(&nodes));
         }
         Progress(line)
     }
@@ -59,22 +66,65 @@ impl Drop for Progress {
     }
 }
 
-fn follow_position(node: &ServerTarget, key: &[u8], owner: &str, line: &Weak<Mutex<Line>>) -> io::Result<()> {
-    let mut client = node.connect(REPLY_TIMEOUT)?;
-    while line.strong_count() > 0 {
-        if let Value::Int(position @ 1..) = client.call(&[b"LOCK.POSITION", key, owner.as_bytes()])? {
-            let info = client.call(&[b"LOCK.INFO", key])?;
-            let holder = describe_freeze(&info).or_else(|| describe_lock_holder(&info, now_ms())).unwrap_or_default();
-            let Some(line) = line.upgrade() else { break };
-            let mut line = line.lock();
-            if *line != Line::Closed {
-                *line = Line::Shown;
-                write!(io::stderr(), "\r\x1b[Klockgate: waiting for '{}', position {position}{holder}", escape(key))?;
+impl Reporter {
+    fn run(&self, nodes: &[ServerTarget]) {
+        std::thread::sleep(if self.is_terminal { TERMINAL_DELAY } else { LOG_DELAY });
+        for node in nodes.iter().cycle().take_while(|_| self.is_open()) {
+            let _ = self.follow_position(node);
+            std::thread::sleep(QUEUE_POSITION_REFRESH);
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        self.line.upgrade().is_some_and(|line| *line.lock() != Line::Closed)
+    }
+
+    fn follow_position(&self, node: &ServerTarget) -> io::Result<()> {
+        let mut client = node.connect(REPLY_TIMEOUT)?;
+        while self.is_open() {
+            if let Some(text) = self.describe_wait(&mut client)? {
+                self.print(&text)?;
+            }
+            std::thread::sleep(QUEUE_POSITION_REFRESH);
+        }
+        Ok(())
+    }
+
+    /// Describes the queue in which the call is furthest ahead. Returns `None` if it has just got the lock.
+    fn describe_wait(&self, client: &mut BlockingClient) -> io::Result<Option<String>> {
+        let mut best: Option<(i64, &String)> = None;
+        for key in &self.keys {
+            if let Value::Int(position) = client.call(&[b"LOCK.POSITION", key.as_bytes(), self.owner.as_bytes()])? {
+                best = best.filter(|(known, _)| *known <= position).or(Some((position, key)));
             }
         }
-        std::thread::sleep(QUEUE_POSITION_REFRESH);
+        let key = best.map_or(&self.keys[0], |(_, key)| key);
+        let subject = match self.keys.len() {
+            1 => format!("'{}'", escape(key)),
+            count => format!("any of {count} locks, such as '{}'", escape(key)),
+        };
+        // A call has no position between two nodes, and a user may not be allowed to ask for it.
+        let position = match best {
+            Some((0, _)) => return Ok(None),
+            Some((position, _)) => format!(", position {position}"),
+            None => String::new(),
+        };
+        let info = client.call(&[b"LOCK.INFO", key.as_bytes()])?;
+        let causes: String =
+            [describe_lock_holder(&info, now_ms()), describe_freeze(&info)].into_iter().flatten().collect();
+        Ok(Some(format!("lockgate: waiting for {subject}{position}{causes}")))
     }
-    Ok(())
+
+    fn print(&self, text: &str) -> io::Result<()> {
+        let Some(line) = self.line.upgrade() else { return Ok(()) };
+        let mut line = line.lock();
+        if *line == Line::Closed {
+            return Ok(());
+        }
+        *line = if self.is_terminal { Line::Shown } else { Line::Closed };
+        let output = if self.is_terminal { format!("\r\x1b[K{text}") } else { format!("{text}\n") };
+        io::stderr().write_all(output.as_bytes())
+    }
 }
 
 fn describe_freeze(info: &Value) -> Option<String> {

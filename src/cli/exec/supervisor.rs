@@ -22,7 +22,7 @@ use super::signals::{self, ReceivedSignal, SignalReader};
 use super::wrapper::{SUPERVISOR_PROCESS_NAME, SupervisorArgs};
 use crate::cli::args::ExecOptions;
 use crate::cli::client::{ServerTarget, runtime};
-use crate::cli::output::{EXIT_FAILURE, fail, report_busy_lock, report_cancelled_wait};
+use crate::cli::output::{EXIT_FAILURE, fail, report_busy_lock, report_cancelled_wait, report_superseded_wait};
 use lockgate_config::units::format_duration;
 use lockgate_telemetry::log::print_error;
 
@@ -38,6 +38,8 @@ const MAX_NAMED_LEFTOVERS: usize = 5;
 
 struct JobSupervisor {
     holder: Arc<Holder>,
+    /// The lock that was granted. Until then, all that are asked for.
+    key: String,
     events: Receiver<SupervisorEvent>,
     /// Makes the holder end the lock, and tells it whether the command was started.
     job_ended: Option<oneshot::Sender<bool>>,
@@ -68,6 +70,7 @@ pub(super) fn run(options: ExecOptions, servers: Vec<ServerTarget>, handoff: Sup
     runtime::handle()?.spawn(async move { own_holder.hold(&sender, on_job_end).await });
     let job_ended = Some(job_ended);
     let mut supervisor = JobSupervisor {
+        key: holder.options.lock.name(),
         holder,
         events,
         job_ended,
@@ -122,7 +125,8 @@ impl JobSupervisor {
         let mut deadline = None;
         let reason = loop {
             match self.next_event(deadline) {
-                Some(SupervisorEvent::Acquired { fence: granted }) => {
+                Some(SupervisorEvent::Acquired { key, fence: granted }) => {
+                    self.key = key;
                     (fence, deadline) = (granted, Instant::now().checked_add(ttl));
                 }
                 Some(SupervisorEvent::Confirmed(lease)) if Instant::now() < lease.sigterm_deadline(grace) => {
@@ -134,6 +138,9 @@ impl JobSupervisor {
                 Some(SupervisorEvent::NotAcquired(AcquireError::Cancelled)) => {
                     return Err(report_cancelled_wait(&self.holder.options.lock));
                 }
+                Some(SupervisorEvent::NotAcquired(AcquireError::Superseded(error))) => {
+                    return Err(report_superseded_wait(&self.holder.options.lock, &error));
+                }
                 Some(SupervisorEvent::NotAcquired(AcquireError::Failed(failures))) => {
                     let reasons: Vec<String> =
                         failures.iter().map(|(node, error)| node.diagnose_error(error)).collect();
@@ -143,7 +150,7 @@ impl JobSupervisor {
                 Some(SupervisorEvent::NotAcquired(AcquireError::TooShort(lease))) => {
                     return Err(fail(format!(
                         "'{}' can be locked for only {}; raise max_ttl or max_hold, or lower --at-least; the command was not started",
-                        self.holder.options.lock.key,
+                        self.key,
                         format_duration(lease)
                     )));
                 }
@@ -161,10 +168,7 @@ impl JobSupervisor {
             }
         };
         self.release_lock(RELEASE_ON_ABORT_TIMEOUT);
-        Err(fail(format!(
-            "the lock '{}' is lost ({reason}); the command was not started",
-            self.holder.options.lock.key
-        )))
+        Err(fail(format!("the lock '{}' is lost ({reason}); the command was not started", self.key)))
     }
 
     /// Makes the holder release the lock or leave its wait queue, and waits up to `timeout` for the outcome.
@@ -184,7 +188,7 @@ impl JobSupervisor {
 
     fn run_job(&mut self, fence: u64, lease: ConfirmedLease) -> io::Result<ExitCode> {
         let mut schedule = KillSchedule::new(lease, self.holder.options.grace);
-        let job = SupervisedJob::spawn(&self.holder, fence).map(|mut job| {
+        let job = SupervisedJob::spawn(&self.holder, &self.key, fence).map(|mut job| {
             self.supervise(&mut job, &mut schedule);
             (job.exit_status.unwrap_or(EXIT_FAILURE), job.fatal_signals)
         });
@@ -205,7 +209,7 @@ impl JobSupervisor {
     /// Releases the lock after the job, and says if that has failed.
     fn end_lock(&mut self, is_lost: bool) {
         let released = self.release_lock(if is_lost { RELEASE_ON_ABORT_TIMEOUT } else { RELEASE_TIMEOUT });
-        let key = &self.holder.options.lock.key;
+        let key = &self.key;
         match released {
             ReleaseOutcome::NotHeld if !is_lost => {
                 print_error(format!("the lock '{key}' was lost before the command ended"));
@@ -315,7 +319,7 @@ impl JobSupervisor {
 
     fn stop_if_lost(&mut self, job: &SupervisedJob, schedule: &mut KillSchedule) {
         if let Some(reason) = schedule.lock_loss.as_ref().map(LockLoss::reason) {
-            let reason = format!("the lock '{}' is lost ({reason})", self.holder.options.lock.key);
+            let reason = format!("the lock '{}' is lost ({reason})", self.key);
             self.stop_job(Stop::LockLost, reason, job, schedule);
         }
     }
@@ -339,7 +343,7 @@ impl JobSupervisor {
         self.print(format!(
             "the command has exited; keeping '{}' and waiting for the processes that it left running: {}. With -o, they \
              would go on without the lock",
-            self.holder.options.lock.key,
+            self.key,
             named.chain(more).collect::<Vec<_>>().join(", ")
         ));
     }

@@ -66,7 +66,7 @@ pub(super) fn run_exec_parent(
             let release = async { holder.release_orphaned_lock().await.map_err(io::Error::other) };
             let _ = block_until(Instant::now() + LOCK_RELEASE_TIMEOUT, release);
         }
-        return Ok(fail(format!("the supervisor of '{}' died; the command was killed", exec.lock.key)));
+        return Ok(fail(format!("the supervisor of '{}' died; the command was killed", exec.lock.name())));
     }
     let code = signals::shell_exit_code(status);
     // Dies of SIGINT like the command, because a calling shell aborts its script on Ctrl-C only if its child does so.

@@ -13,7 +13,7 @@ use crate::cli::client::{BlockingClient, ServerTarget, ValueExt, error_text, los
 use crate::cli::connect::select_node;
 use crate::cli::direct::REPLY_TIMEOUT;
 use crate::cli::fields::{map_bytes, map_text, map_u64};
-use crate::cli::output::{CliResult, fail, print, report_busy_lock, report_cancelled_wait};
+use crate::cli::output::{CliResult, fail, print, report_busy_lock, report_cancelled_wait, report_superseded_wait};
 use lockgate_telemetry::log::print_error;
 
 /// The longest wait of a call that blocks its connection. A node that hangs is noticed after this time.
@@ -27,10 +27,13 @@ const TRANSIENT_ERRORS: [&str; 7] =
 
 /// What one request has brought.
 enum Answer {
-    Granted(i64),
+    /// Has the key and the fence.
+    Granted(String, i64),
     /// Has the reason if the lock is frozen.
     Busy(Option<String>),
     Cancelled,
+    /// Has the node's error.
+    Superseded(String),
     /// Another invocation under the same owner does this with the lock.
     Taken(&'static str),
     /// The owner holds the lock, and nothing tells which invocation has got it.
@@ -55,23 +58,30 @@ struct Acquisition<'a> {
 
 pub(super) fn acquire(nodes: &[ServerTarget], request: &LockRequest, owner: &str, ttl: Option<Duration>) -> CliResult {
     let deadline = Instant::now() + request.wait();
-    let key = &request.key;
-    let mut acquisition =
-        Acquisition { request, owner, ttl, deadline, late_since: None, invocation: Invocation::new(key, owner) };
+    let key = request.name();
+    let mut acquisition = Acquisition {
+        request,
+        owner,
+        ttl,
+        deadline,
+        late_since: None,
+        invocation: Invocation::new(request.keys(), owner),
+    };
     let mut server = select_node(nodes).map_err(fail)?;
     let mut connection = Ok(acquisition.connect(&server).map_err(|error| fail(server.diagnose_error(&error)))?);
-    let fence = loop {
+    let (granted_key, fence) = loop {
         let asked_at = Instant::now();
         let mut answer = connection.and_then(|mut connection| Ok((acquisition.ask(&mut connection)?, connection)));
         let is_over = Instant::now() >= deadline;
         if let Ok((answer, connection)) = &mut answer
-            && (matches!(answer, Answer::Granted(_) | Answer::Cancelled)
+            && (matches!(answer, Answer::Granted(..) | Answer::Cancelled | Answer::Superseded(_))
                 || is_over && matches!(answer, Answer::Busy(_)))
         {
             acquisition.invocation.remove_signature(&mut connection.client);
         }
         connection = match answer {
-            Ok((Answer::Granted(fence), _)) => break fence,
+            Ok((Answer::Granted(key, fence), _)) => break (key, fence),
+            Ok((Answer::Superseded(error), _)) => return Err(report_superseded_wait(request, &error)),
             Ok((Answer::Cancelled, _)) => return Err(report_cancelled_wait(request)),
             Ok((Answer::InDoubt, _)) => {
                 return Err(fail(format!(
@@ -104,7 +114,7 @@ pub(super) fn acquire(nodes: &[ServerTarget], request: &LockRequest, owner: &str
     if let Some(refusal) = &acquisition.invocation.refusal {
         print_error(format_args!("warning: cannot rule out another invocation under the owner '{owner}': {refusal}"));
     }
-    print(&format!("{fence}\n"))
+    print(&if request.is_any() { format!("{granted_key} {fence}\n") } else { format!("{fence}\n") })
 }
 
 impl Acquisition<'_> {
@@ -122,11 +132,11 @@ impl Acquisition<'_> {
     }
 
     fn ask(&mut self, connection: &mut Connection) -> io::Result<Answer> {
-        let turn = self.invocation.take_turn(&mut connection.client)?;
+        let turns = self.invocation.take_turns(&mut connection.client)?;
         let unanswered_before = self.invocation.unanswered_count;
         let answer = self.request_unless_taken(connection);
         if !answer.as_ref().is_err_and(is_timeout_or_disconnect) {
-            self.invocation.end_turn(&mut connection.client, turn);
+            self.invocation.end_turns(&mut connection.client, turns);
         }
         let answer = answer.and_then(|answer| answer.map_or_else(|| self.await_outcome(&mut connection.client), Ok));
         if !answer.as_ref().is_err_and(|error| is_timeout_or_disconnect(error) || error.to_string().contains(" may ")) {
@@ -156,16 +166,32 @@ impl Acquisition<'_> {
         match client.call_until(&to_args(&words), Instant::now() + blocking_time + REPLY_TIMEOUT)? {
             Value::Nil => Ok(Some(Answer::Busy(None))),
             Value::Int(0) => Ok(None),
-            reply => match read_number(&reply, &self.request.key) {
-                Some(fence) => Ok(Some(Answer::Granted(fence))),
+            reply => match self.read_grant(&reply) {
+                Some(grant) => Ok(Some(grant)),
                 None => answer_unless_error(unexpected_reply(&reply).to_string()).map(Some),
             },
         }
     }
 
+    fn read_grant(&self, reply: &Value) -> Option<Answer> {
+        let (key, grant) = match (self.request.is_any(), reply.as_array()) {
+            (false, _) => (self.request.name(), reply.clone()),
+            (true, Some([key, fence])) => (lossy_text(key.as_bytes()?), fence.clone()),
+            (true, Some([key, with_lease @ ..])) => (lossy_text(key.as_bytes()?), Value::Array(with_lease.to_vec())),
+            (true, _) => return None,
+        };
+        let fence = read_number(&grant, &key)?;
+        Some(Answer::Granted(key, fence))
+    }
+
     fn request_words(&self, wait: Duration) -> Vec<String> {
         let request = self.request;
-        let mut words = ["LOCK.ACQUIRE", &request.key, self.owner, "TTL"].map(str::to_owned).to_vec();
+        let mut words = match request.is_any() {
+            true => vec!["LOCK.ACQUIREANY".to_owned(), request.keys().len().to_string()],
+            false => vec!["LOCK.ACQUIRE".to_owned()],
+        };
+        words.extend_from_slice(request.keys());
+        words.extend([self.owner, "TTL"].map(str::to_owned));
         words.extend(lease_words(self.ttl));
         words.extend(request.shared.then(|| "SHARED".to_owned()));
         let options = [
@@ -173,6 +199,7 @@ impl Acquisition<'_> {
             ("META", request.meta.clone()),
             ("LIMIT", request.limit.map(|limit| limit.to_string())),
             ("PERMITS", request.permits.map(|permits| permits.to_string())),
+            ("SUPERSEDE", request.supersede.map(|version| version.to_string())),
             ("WAIT", Some(wait.as_micros().div_ceil(1000).to_string())),
         ];
         words.extend(options.into_iter().filter_map(|(name, value)| Some([name.to_owned(), value?])).flatten());
@@ -190,10 +217,11 @@ impl Acquisition<'_> {
         };
         match (&*map_text(&outcome, "event"), outcome.get("fence").and_then(Value::as_integer)) {
             ("granted", Some(fence)) => {
+                let key = lossy_text(&map_bytes(&outcome, "key").unwrap_or_default());
                 if let (None, Some(lease_ms)) = (self.ttl, map_u64(&outcome, "ttl")) {
-                    warn_of_short_lease(&self.request.key, Duration::from_millis(lease_ms));
+                    warn_of_short_lease(&key, Duration::from_millis(lease_ms));
                 }
-                Ok(Answer::Granted(fence))
+                Ok(Answer::Granted(key, fence))
             }
             ("failed", _) => answer_unless_error(lossy_text(&map_bytes(&outcome, "reason").unwrap_or_default())),
             // A late copy of an unanswered request replaces its repeat.
@@ -204,9 +232,10 @@ impl Acquisition<'_> {
 }
 
 fn answer_unless_error(error: String) -> io::Result<Answer> {
-    match error.strip_prefix("FROZEN ") {
-        Some(reason) => Ok(Answer::Busy(Some(reason.to_owned()))),
-        None => Err(io::Error::other(error)),
+    match error.split_once(' ') {
+        Some(("FROZEN", reason)) => Ok(Answer::Busy(Some(reason.to_owned()))),
+        Some(("SUPERSEDED", _)) => Ok(Answer::Superseded(error)),
+        _ => Err(io::Error::other(error)),
     }
 }
 

@@ -10,20 +10,29 @@ use crate::cli::client::unexpected_reply;
 use crate::cli::fields::{map_bytes, map_u64, reply_to_json};
 use crate::cli::output::{CliResult, fail, print, print_json};
 use crate::cli::table::{format_duration_ms, format_table, format_utc};
+use lockgate_core::domain::PriorityLevel;
 use lockgate_core::text::escape;
 use lockgate_store::freezes::Freeze;
 
-pub(super) fn freeze(node: &mut NodeLocks<'_>, pattern: &str, reason: &str, ttl: Option<Duration>) -> CliResult {
+pub(super) fn freeze(
+    node: &mut NodeLocks<'_>,
+    pattern: &str,
+    reason: &str,
+    ttl: Option<Duration>,
+    allowed: Option<PriorityLevel>,
+) -> CliResult {
     let ttl_ms = ttl.map(|ttl| ttl.as_millis().to_string());
     let mut args = vec![b"LOCK.FREEZE", pattern.as_bytes(), reason.as_bytes()];
     args.extend(ttl_ms.iter().flat_map(|ms| [b"TTL", ms.as_bytes()]));
+    args.extend(allowed.iter().flat_map(|level| [b"ALLOW", level.name().as_bytes()]));
     node.call(&args)?;
     if !Freeze::is_naming_pattern(pattern.as_bytes()) {
         eprintln!(
             "note: a library's lock that is not detected yet passes this freeze; to stop that too, begin the pattern with three literal characters"
         );
     }
-    print(&format!("{}: frozen\n", escape(pattern)))
+    let exception = allowed.map(|level| format!(" below the priority {}", level.name())).unwrap_or_default();
+    print(&format!("{}: frozen{exception}\n", escape(pattern)))
 }
 
 pub(super) fn thaw(node: &mut NodeLocks<'_>, pattern: &str) -> CliResult {
@@ -50,11 +59,12 @@ pub(super) fn print_freezes(node: &mut NodeLocks<'_>, as_json: bool) -> CliResul
             table_cell(&bytes("user")),
             since.unwrap_or_default(),
             left.unwrap_or_default(),
+            escape(bytes("allow")),
             escape(bytes("reason")),
         ]
     };
     print(&format_table(
-        &["MATCH", "USER", "SINCE", "LEFT", "REASON"],
+        &["MATCH", "USER", "SINCE", "LEFT", "ALLOWS", "REASON"],
         &[3],
         &freezes.iter().map(cells).collect::<Vec<_>>(),
     ))

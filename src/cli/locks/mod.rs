@@ -1,4 +1,5 @@
-//! `lockgate locks`: lists, exports, imports and force-releases locks, on the upstream or through a node, shows their history and profile, and freezes locks.
+//! `lockgate locks`: lists, exports, imports and force-releases locks, on the upstream or through a node, shows their
+//! history and profile, changes their queues, and freezes locks.
 
 mod acquire;
 mod bulk_force;
@@ -13,6 +14,7 @@ mod listing;
 mod node;
 mod own_node;
 mod profile;
+mod queue;
 mod record;
 mod rivals;
 mod steps;
@@ -125,7 +127,12 @@ fn run_through_node(nodes: &[ServerTarget], command: &LocksCommand) -> CliResult
         LocksCommand::Acquire { .. } => unreachable!("it may need several nodes, and has been run above"),
         LocksCommand::Extend { lock, ttl } => steps::extend(&mut node, lock, *ttl),
         LocksCommand::Release(lock) => steps::release(&mut node, lock),
-        LocksCommand::Freeze { pattern, reason, ttl } => freezes::freeze(&mut node, pattern, reason, *ttl),
+        LocksCommand::Queue { key, count, json } => queue::print_queue(&mut node, key, *count, *json),
+        LocksCommand::Cancel(waiter) => queue::cancel(&mut node, waiter),
+        LocksCommand::Promote { waiter, level } => queue::promote(&mut node, waiter, *level),
+        LocksCommand::Freeze { pattern, reason, ttl, allow } => {
+            freezes::freeze(&mut node, pattern, reason, *ttl, *allow)
+        }
         LocksCommand::Thaw { pattern } => freezes::thaw(&mut node, pattern),
         LocksCommand::Forget { family } => forget::forget(&mut node, family),
         LocksCommand::EndGuard { yes } => end_guard::end_guard(&mut node, *yes),

@@ -31,23 +31,28 @@ const SIGNATURE_GRACE: Duration = Duration::from_mins(1);
 const SIGNATURE_LEASE_MAX: Duration = Duration::from_hours(24);
 const NO_RULE_ERROR: &str = "ERR no rule names";
 
-/// What was found of other invocations under the same owner.
-#[derive(PartialEq, Eq)]
+/// What was found of other invocations under the same owner, from the weakest sign to the strongest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rival {
     None,
-    Holds,
-    /// The owner has a hold that may be this invocation's or another's.
-    MayHold,
-    Waits,
     /// One may wait on a node that did not answer.
     MayWait,
+    Waits,
+    /// The owner has a hold that may be this invocation's or another's.
+    MayHold,
+    Holds,
+}
+
+/// The turn for one lock.
+pub(super) struct Turn {
+    key: String,
+    may_end_until: Instant,
 }
 
 pub(super) struct Invocation<'a> {
-    key: &'a str,
+    /// The locks that it asks for. In sorted order, two invocations cannot each wait for a turn of the other.
+    keys: Vec<&'a str>,
     owner: &'a str,
-    turn_key: String,
-    signature_key: String,
     has_signed: bool,
     /// The name of its connections, and the value of its turn. It is too short for a token, so no node detects the turn as a lock.
     name: String,
@@ -59,21 +64,19 @@ pub(super) struct Invocation<'a> {
 }
 
 impl<'a> Invocation<'a> {
-    pub fn new(key: &'a str, owner: &'a str) -> Self {
-        let turn_key = format!("{key}:acquiring:{owner}");
+    pub fn new(keys: &'a [String], owner: &'a str) -> Self {
+        let mut keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+        keys.sort_unstable();
         let name = format!("acquire-{:07x}", fastrand::u32(..1 << 28));
-        let signature_key = format!("{turn_key}:asked");
-        Invocation {
-            key,
-            owner,
-            turn_key,
-            signature_key,
-            has_signed: false,
-            name,
-            is_turn_a_lock: false,
-            unanswered_count: 0,
-            refusal: None,
-        }
+        Invocation { keys, owner, has_signed: false, name, is_turn_a_lock: false, unanswered_count: 0, refusal: None }
+    }
+
+    fn turn_key(&self, key: &str) -> String {
+        format!("{key}:acquiring:{}", self.owner)
+    }
+
+    fn signature_key(&self, key: &str) -> String {
+        self.turn_key(key) + ":asked"
     }
 
     /// Whether another try can succeed where the last one has failed, even after the deadline.
@@ -86,31 +89,32 @@ impl<'a> Invocation<'a> {
         client.call(&[b"CLIENT", b"SETNAME", self.name.as_bytes()]).map(drop)
     }
 
-    /// Waits for the turn, and returns until when it may be ended. Returns `None` if it cannot be had.
-    pub fn take_turn(&mut self, client: &mut BlockingClient) -> io::Result<Option<Instant>> {
+    /// Waits for the turn of each lock, and leaves out those that it may not have.
+    pub fn take_turns(&mut self, client: &mut BlockingClient) -> io::Result<Vec<Turn>> {
+        let turns = self.keys.clone().into_iter().map(|key| self.take_turn(client, self.turn_key(key)));
+        turns.filter_map(Result::transpose).collect()
+    }
+
+    fn take_turn(&mut self, client: &mut BlockingClient, key: String) -> io::Result<Option<Turn>> {
         let give_up_at = Instant::now() + 2 * TURN_LEASE;
         while Instant::now() < give_up_at {
             let asked_at = Instant::now();
-            let reply = self.ask_for_turn(client).inspect_err(|_| self.is_turn_a_lock = true)?;
+            let reply = self.ask_for_turn(client, key.as_bytes()).inspect_err(|_| self.is_turn_a_lock = true)?;
             match (error_text(&reply), reply) {
                 (None, Value::Nil) => std::thread::sleep(TURN_RETRY_DELAY),
-                (None, _) => return Ok(Some(asked_at + TURN_LEASE / 2)),
+                (None, _) => return Ok(Some(Turn { key, may_end_until: asked_at + TURN_LEASE / 2 })),
                 (Some(error), _) if error.starts_with(NO_RULE_ERROR) && !self.is_turn_a_lock => {
                     self.is_turn_a_lock = true
                 }
                 (Some(error), _) => return self.note_refusal(error).map(|()| None),
             }
         }
-        Err(io::Error::other(format!(
-            "the key '{}' is in use, so other invocations cannot be ruled out",
-            self.turn_key
-        )))
+        Err(io::Error::other(format!("the key '{key}' is in use, so other invocations cannot be ruled out")))
     }
 
     /// The reply is nil if another invocation has the turn.
-    fn ask_for_turn(&self, client: &mut BlockingClient) -> io::Result<Value> {
+    fn ask_for_turn(&self, client: &mut BlockingClient, key: &[u8]) -> io::Result<Value> {
         let lease_ms = TURN_LEASE.as_millis().to_string();
-        let key = self.turn_key.as_bytes();
         let name = self.name.as_bytes();
         if self.is_turn_a_lock {
             return client.call(&[b"LOCK.ACQUIRE", key, name, b"TTL", lease_ms.as_bytes(), b"WITHTTL"]);
@@ -124,26 +128,31 @@ impl<'a> Invocation<'a> {
             return Ok(());
         }
         let lease_ms = (wait + SIGNATURE_GRACE).min(SIGNATURE_LEASE_MAX).as_millis().to_string();
-        let set = [b"SET", self.signature_key.as_bytes(), self.name.as_bytes(), b"PX", lease_ms.as_bytes()];
-        match error_text(&call_in_transaction(client, &set)?) {
-            Some(error) => self.note_refusal(error)?,
-            None => self.has_signed = true,
+        for key in self.keys.clone() {
+            let key = self.signature_key(key);
+            let set = [b"SET", key.as_bytes(), self.name.as_bytes(), b"PX", lease_ms.as_bytes()];
+            match error_text(&call_in_transaction(client, &set)?) {
+                Some(error) => self.note_refusal(error)?,
+                None => self.has_signed = true,
+            }
         }
         Ok(())
     }
 
     /// A signature that stays behind does no harm, and expires.
     pub fn remove_signature(&self, client: &mut BlockingClient) {
-        if self.has_signed {
-            let _ = client.call(&[b"DEL", self.signature_key.as_bytes()]);
+        for key in self.keys.iter().filter(|_| self.has_signed) {
+            if client.call(&[b"DEL", self.signature_key(key).as_bytes()]).is_err() {
+                return;
+            }
         }
     }
 
-    fn has_latest_signature(&mut self, client: &mut BlockingClient) -> io::Result<bool> {
+    fn has_latest_signature(&mut self, client: &mut BlockingClient, key: &str) -> io::Result<bool> {
         if !self.has_signed {
             return Ok(false);
         }
-        let reply = client.call(&[b"GET", self.signature_key.as_bytes()])?;
+        let reply = client.call(&[b"GET", self.signature_key(key).as_bytes()])?;
         match error_text(&reply) {
             Some(error) => self.note_refusal(error).map(|()| false),
             None => Ok(reply.as_bytes() == Some(self.name.as_bytes())),
@@ -151,43 +160,47 @@ impl<'a> Invocation<'a> {
     }
 
     /// A turn that is nearly over is left to expire, because it could be another's by the time of the `DEL`. So is one after an error.
-    pub fn end_turn(&self, client: &mut BlockingClient, may_end_until: Option<Instant>) {
-        if may_end_until.is_some_and(|until| Instant::now() < until) {
-            let key = self.turn_key.as_bytes();
+    pub fn end_turns(&self, client: &mut BlockingClient, turns: Vec<Turn>) {
+        for Turn { key, .. } in turns.into_iter().filter(|turn| Instant::now() < turn.may_end_until) {
             let _ = match self.is_turn_a_lock {
-                true => client.call(&[b"LOCK.RELEASE", key, self.name.as_bytes()]),
-                false => client.call(&[b"DEL", key]),
+                true => client.call(&[b"LOCK.RELEASE", key.as_bytes(), self.name.as_bytes()]),
+                false => client.call(&[b"DEL", key.as_bytes()]),
             };
         }
     }
 
-    /// Reads the queue before the holders, so that a waiter which is granted in between is found.
     pub fn find_rival(&mut self, client: &mut BlockingClient) -> io::Result<Rival> {
-        let waiters = self.list(client, &[b"LOCK.QUEUE", self.key.as_bytes()])?;
-        let holders = self.list(client, &[b"LOCK.HOLDERS", self.key.as_bytes(), b"OWNER", self.owner.as_bytes()])?;
+        let mut keys = self.keys.clone().into_iter();
+        keys.try_fold(Rival::None, |found, key| Ok(found.max(self.find_rival_for(client, key)?)))
+    }
+
+    /// Reads the queue before the holders, so that a waiter which is granted in between is found.
+    fn find_rival_for(&mut self, client: &mut BlockingClient, key: &str) -> io::Result<Rival> {
+        let waiters = self.list(client, &[b"LOCK.QUEUE", key.as_bytes()])?;
+        let holders = self.list(client, &[b"LOCK.HOLDERS", key.as_bytes(), b"OWNER", self.owner.as_bytes()])?;
         // A `SET NX` lock has no fence, and is never granted to the owner that has its value.
         let hold = holders.iter().find(|holder| map_u64(holder, "fence").is_some());
         let is_owners = |entry: &&Value| map_bytes(entry, "owner").as_deref() == Some(self.owner.as_bytes());
         let wait = waiters.iter().find(is_owners);
         if let Some(hold) = hold.filter(is_owners)
-            && !self.is_own(client, hold)?
+            && !self.is_own(client, key, hold)?
         {
             let is_certain = self.unanswered_count == 0 || client_name(hold).is_some();
             return Ok(if is_certain { Rival::Holds } else { Rival::MayHold });
         }
         Ok(match wait {
-            Some(wait) if !self.is_own(client, wait)? => Rival::Waits,
+            Some(wait) if !self.is_own(client, key, wait)? => Rival::Waits,
             _ if waiters.iter().any(|waiter| map_bytes(waiter, "owner").is_none()) => Rival::MayWait,
             _ => Rival::None,
         })
     }
 
     /// Whether a hold or wait of the owner certainly comes from this invocation.
-    fn is_own(&mut self, client: &mut BlockingClient, entry: &Value) -> io::Result<bool> {
+    fn is_own(&mut self, client: &mut BlockingClient, key: &str, entry: &Value) -> io::Result<bool> {
         match client_name(entry) {
             _ if self.unanswered_count == 0 => Ok(false),
             Some(name) => Ok(name == self.name.as_bytes()),
-            None => self.has_latest_signature(client),
+            None => self.has_latest_signature(client, key),
         }
     }
 

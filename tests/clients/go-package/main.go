@@ -87,7 +87,11 @@ type locker interface {
 }
 
 func (d *driver) hold(through locker, r *request) {
-	lock, err := through.AcquireAll(r.task.ctx, r.Key, r.Options.toPackage()...)
+	acquire := through.AcquireAll
+	if r.IsAny {
+		acquire = d.locks.AcquireAny
+	}
+	lock, err := acquire(r.task.ctx, r.Key, r.Options.toPackage()...)
 	if err == nil {
 		d.emit(r.ID, "held", describeGrant(lock))
 		context.AfterFunc(lock.Context(), func() {

@@ -17,6 +17,7 @@ type request struct {
 	Command    []any
 	IsAwaited  bool `json:"is_awaited"`
 	IsThrough  bool `json:"is_through"`
+	IsAny      bool `json:"is_any"`
 	Tasks      int
 	Keys       []string
 	task       *task
@@ -38,6 +39,7 @@ type options struct {
 	Priority          lockgate.Priority
 	Shared, Ephemeral bool
 	Limit, Permits    int
+	Supersede         *int64
 }
 
 func (o options) toPackage() []lockgate.Option {
@@ -54,6 +56,9 @@ func (o options) toPackage() []lockgate.Option {
 	add(o.Ephemeral, lockgate.WithEphemeral())
 	add(o.Limit != 0, lockgate.WithLimit(o.Limit))
 	add(o.Permits != 0, lockgate.WithPermits(o.Permits))
+	if o.Supersede != nil {
+		result = append(result, lockgate.WithSupersede(*o.Supersede))
+	}
 	return result
 }
 
@@ -65,7 +70,7 @@ func toDuration(seconds *float64) time.Duration {
 }
 
 func describeGrant(lock *lockgate.Lock) fields {
-	return fields{"fence": lock.Fence(), "owner": lock.Owner(), "waited": lock.Waited().Seconds()}
+	return fields{"key": lock.Key(), "fence": lock.Fence(), "owner": lock.Owner(), "waited": lock.Waited().Seconds()}
 }
 
 // describe gives an error the name that it has in Python.
@@ -82,6 +87,7 @@ func describe(err error) fields {
 		lockgate.ErrTimeout:           "LockTimeoutError",
 		lockgate.ErrDeadlock:          "DeadlockError",
 		lockgate.ErrCanceled:          "LockCancelledError",
+		lockgate.ErrSuperseded:        "LockSupersededError",
 		lockgate.ErrLost:              "LockLostError",
 		lockgate.ErrUnavailable:       "UnavailableError",
 		lockgate.ErrUnsupportedServer: "UnsupportedServerError",

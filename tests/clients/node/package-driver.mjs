@@ -54,11 +54,11 @@ function start(request) {
   return (through = locks) => hold(through, request, task);
 }
 
-async function hold(through, { op, id, key, value, options: { wait, ttl, max_hold, ...options } }, task) {
+async function hold(through, { op, id, key, value, is_any, options: { wait, ttl, max_hold, ...options } }, task) {
   const times = { wait: wait && wait * 1000, ttl: ttl && ttl * 1000, maxHold: max_hold && max_hold * 1000 };
   try {
     const call = [{ ...options, ...times, signal: task.controller.signal }, (lock) => serveBlock(id, task, lock, op === "lead")];
-    await (op === "lead" ? locks.lead(key, value, ...call) : through.using(key, ...call));
+    await (op === "lead" ? locks.lead(key, value, ...call) : through[is_any ? "usingAny" : "using"](key, ...call));
     emit(id, "done", { error: null });
   } catch (error) {
     emit(id, "done", { error: nameError(error), text: error.message });
@@ -70,12 +70,12 @@ function nameError({ name, message }) {
 }
 
 async function serveBlock(id, task, lock, endsAtLoss) {
-  const { fence, owner, waited, signal, guard } = lock;
+  const { key, fence, owner, waited, signal, guard } = lock;
   signal.addEventListener("abort", () => {
     if (signal.reason.name === "LockLostError") emit(id, "lost");
     task.wake();
   });
-  emit(id, "held", { fence, owner, waited: waited / 1000 });
+  emit(id, "held", { key, fence, owner, waited: waited / 1000 });
   for (;;) {
     task.controller.signal.throwIfAborted();
     if (endsAtLoss && signal.aborted) return;

@@ -42,6 +42,11 @@ def connect(library):
     return (library.RedisCluster if SETTINGS["mode"] == "cluster" else library.Redis)(host=address[0], port=address[1], **options)
 
 
+def start_block(locks, request):
+    hold = locks.hold_any if request.get("is_any") else locks.hold
+    return hold(request["key"], **request["options"])
+
+
 def choose_round(keys):
     """Returns a key, and for one round in five the time after which the wait is given up."""
     return random.choice(keys), random.uniform(0, 0.2) if random.random() < 0.2 else None
@@ -61,8 +66,8 @@ class Threads:
     def hold(self, request, through=None):
         name = request["id"]
         try:
-            with (through or self.locks).hold(request["key"], **request["options"]) as lock:
-                emit(name, "held", fence=lock.fence, owner=lock.owner, waited=lock.waited)
+            with start_block(through or self.locks, request) as lock:
+                emit(name, "held", key=lock.key.decode(), fence=lock.fence, owner=lock.owner, waited=lock.waited)
                 self.spawn(lambda: lock.lost.wait() and emit(name, "lost"))
                 while (inner := inboxes[name].get())["op"] != "end":
                     if inner["op"] == "guard":
@@ -79,7 +84,7 @@ class Threads:
         name = request["id"]
 
         def work(lock):
-            emit(name, "held", fence=lock.fence, owner=lock.owner, waited=lock.waited)
+            emit(name, "held", key=lock.key.decode(), fence=lock.fence, owner=lock.owner, waited=lock.waited)
             self.spawn(lambda: lock.lost.wait() and inboxes[name].put({"op": "lost"}))
             while (inner := inboxes[name].get())["op"] == "guard":
                 self.guard(name, lock, inner["command"])
@@ -146,8 +151,8 @@ class Tasks:
     async def hold(self, request, through=None):
         name = request["id"]
         try:
-            async with (through or self.locks).hold(request["key"], **request["options"]) as lock:
-                emit(name, "held", fence=lock.fence, owner=lock.owner, waited=lock.waited)
+            async with start_block(through or self.locks, request) as lock:
+                emit(name, "held", key=lock.key.decode(), fence=lock.fence, owner=lock.owner, waited=lock.waited)
                 self.spawn(self.report_loss, name, lock)
                 while (inner := await inboxes[name].get())["op"] != "end":
                     if inner["op"] == "guard":
@@ -171,7 +176,7 @@ class Tasks:
             inboxes[name].put_nowait({"op": "lost"})
 
         async def work(lock):
-            emit(name, "held", fence=lock.fence, owner=lock.owner, waited=lock.waited)
+            emit(name, "held", key=lock.key.decode(), fence=lock.fence, owner=lock.owner, waited=lock.waited)
             self.spawn(end_at_loss, lock)
             while (inner := await inboxes[name].get())["op"] == "guard":
                 await self.guard(name, lock, inner["command"])

@@ -79,7 +79,7 @@ fn an_answer_that_lacks_a_silent_node_is_a_failure() {
     let node = nodes.nodes[0].addr();
     nodes.suspend(1);
     std::thread::scope(|scope| {
-        for line in ["list", "export", "force --match * --yes", "history k", "profile --json"] {
+        for line in ["list", "export", "force --match * --yes", "history k", "queue k", "profile --json"] {
             scope.spawn(move || assert_incomplete(&through(node, &line.split(' ').collect::<Vec<_>>()), "n1"));
         }
         let top = Command::new(env!("CARGO_BIN_EXE_lockgate")).args(["top", "--connect", &node.to_string()]).output();

@@ -7,18 +7,18 @@ use lockgate_testkit::{Fixture, MultiNodeFixture, Reply, eventually, tools};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
-fn start(node: SocketAddr, line: &str) -> Child {
+pub(super) fn start(node: SocketAddr, line: &str) -> Child {
     let mut locks = Command::new(tools::binary());
     locks.arg("locks").args(line.split(' ')).env("LOCKGATE_CONNECT", node.to_string());
     locks.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
-fn finish(child: Child) -> (i32, String) {
+pub(super) fn finish(child: Child) -> (i32, String) {
     let output = child.wait_with_output().unwrap();
     (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
-fn run(fixture: &Fixture, line: &str) -> (i32, String) {
+pub(super) fn run(fixture: &Fixture, line: &str) -> (i32, String) {
     finish(start(fixture.lockgate.addr(), line))
 }
 

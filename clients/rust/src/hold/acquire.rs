@@ -113,7 +113,8 @@ impl<'a> Wait<'a> {
     /// A copy of the request can wait on another node, whose connection is still open. That node would renew a second key.
     async fn release_other_keys(&mut self) -> Result<(), Error> {
         let hold = self.hold;
-        let command = hold.command_for("LOCK.RELEASEALL", hold.keys.iter().filter(|key| key.stored != hold.stored_key()));
+        let command =
+            hold.command_for("LOCK.RELEASEALL", hold.keys.iter().filter(|key| key.stored != hold.stored_key()));
         match self.link.call(|| command.clone(), NODE_PATIENCE).await {
             Err(error) if error.is_transient() => Err(error),
             // A user without this permission keeps the lock that it has got.

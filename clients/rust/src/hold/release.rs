@@ -20,7 +20,9 @@ pub(super) async fn release(hold: &Hold, link: &mut Link, fence: Option<u64>) ->
     let error = loop {
         let was_held = match link.call(command, NODE_PATIENCE / 2).await {
             // An earlier copy may have released the lock and lost its reply.
-            Ok(reply) => Ok(matches!(reply.value, Value::Int(1..)) || link.sent_count > sent_before + 1 || hold.is_swept()),
+            Ok(reply) => {
+                Ok(matches!(reply.value, Value::Int(1..)) || link.sent_count > sent_before + 1 || hold.is_swept())
+            }
             Err(error) if error.shows_data() => Ok(false),
             Err(error) if error.is_denial() => release_by_disconnect(hold, link).await,
             Err(error) => Err(error),

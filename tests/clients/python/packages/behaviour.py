@@ -23,6 +23,8 @@ class Behaviour:
             self.a_lock_tells_how_long_it_was_waited_for,
             self.shared_and_counted_locks_admit_several_holders,
             self.several_keys_are_held_together_or_not_at_all,
+            self.only_the_highest_version_goes_on_waiting,
+            self.a_call_for_any_key_holds_the_first_that_is_free,
             self.refusals_are_typed,
             self.a_wait_outlasts_the_servers_limit_and_ends_with_a_freeze,
             self.a_wait_in_the_mode_off_ends_with_the_lock_or_a_timeout,
@@ -89,6 +91,44 @@ class Behaviour:
         waiters[1].await_loss()
         waiters[1].end("LockLostError")
         self.node.await_free("all:a")
+
+    def only_the_highest_version_goes_on_waiting(self):
+        key = f"version:{self.driver.library}"
+        holder = self.driver.hold(key, supersede=0)
+        older = self.driver.start(key, supersede=7, **LONG)
+        self.node.await_waiters(key, 1)
+        newer = self.driver.start(key, supersede=9, **LONG)
+        older.expect_end("LockSupersededError", "version 9")
+        self.driver.start(key, supersede=0, **LONG).expect_end("LockSupersededError")
+        holder.end()
+        newer.await_grant().end()
+
+    def a_call_for_any_key_holds_the_first_that_is_free(self):
+        keys = ["{any}:c", "{any}:b", "any:a"]
+        holders = [self.driver.start_any([*keys, keys[0]], ephemeral=number == 1).await_grant() for number in range(3)]
+        expect_equal("the granted keys", [holder.grant["key"] for holder in holders], keys)
+        self.driver.start_any(keys, wait=0.05).expect_end("LockTimeoutError", keys[0])
+        cancelled = self.driver.start_any(keys, **LONG)
+        self.node.await_waiters(keys[1], 1)
+        self.node.call("LOCK.CANCEL", keys[1], self.node.call("LOCK.QUEUE", keys[1])[0]["owner"])
+        cancelled.expect_end("LockCancelledError")
+        waiter = self.driver.start_any(keys, **LONG)
+        self.node.await_waiters(keys[1], 1)
+        holders.pop(1).end()
+        expect_equal("the key after a wait", waiter.await_grant().grant["key"], keys[1])
+        expect_equal("its fence", waiter.fence, self.node.call("LOCK.INFO", keys[1])["fence"])
+        if self.has_guard:
+            waiter.guard("SET", "{any}:data", "mine")
+        # A lock that is taken through it enters only the key that it has got.
+        waiter.through(keys[1], wait=0).await_grant().end()
+        waiter.through(keys[0], wait=0).expect_end("LockTimeoutError")
+        self.node.call("LOCK.FORCE", keys[1])
+        waiter.await_loss()
+        waiter.end("LockLostError")
+        for holder in holders:
+            holder.end()
+        for key in keys:
+            self.node.await_free(key)
 
     def a_wait_outlasts_the_servers_limit_and_ends_with_a_freeze(self):
         holder = self.driver.hold("impatient")
@@ -165,10 +205,11 @@ class Behaviour:
         successor.end()
 
     def a_cancellation_leaves_nothing_behind(self):
-        for number in range(3):
-            key = f"race:{number}"
+        self.node.call("LOCK.ACQUIRE", "race:busy", "rival", "TTL", 600_000)
+        for number, is_any in itertools.product(range(3), (False, True)):
+            key = f"race:{number}:{is_any}"
             self.node.call("LOCK.ACQUIRE", key, "rival", "TTL", 600_000)
-            waiter = self.driver.start(key, **LONG)
+            waiter = self.driver.start_any(["race:busy", key], **LONG) if is_any else self.driver.start(key, **LONG)
             self.node.await_waiters(key, 1)
             if number == 0:
                 waiter.cancel()
@@ -181,6 +222,8 @@ class Behaviour:
                     self.node.call("LOCK.RELEASE", key, "rival")
             waiter.expect_end("cancelled")
             self.node.await_free(key)
+        self.node.await_waiters("race:busy", 0)
+        self.node.call("LOCK.RELEASE", "race:busy", "rival")
 
     def close_ends_waits_and_keeps_locks_until_their_blocks_end(self):
         holder = self.driver.hold("closed", **LONG)

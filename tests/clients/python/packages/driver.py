@@ -1,7 +1,7 @@
 """A process that uses an installed package: package_driver.py, package-driver.mjs, the program in go-package or the testkit's package_driver.rs.
 
 Requests and events are lines of JSON. `hold` starts a block, which then serves the requests that are sent `to` it: `guard`, a nested `hold`, and
-`end`. A block reports `held` (with `fence`, `owner` and `waited`), `guarded`, `lost` and `done`.
+`end`. With `is_any`, it holds one of its keys. A block reports `held` (with `key`, `fence`, `owner` and `waited`), `guarded`, `lost` and `done`.
 `cancel` cancels a task, and `close` closes the locks. `contend` starts tasks that take turns until `stop`, and report `worked`, `cancelled` and
 `failed`. Options are in seconds, and times are those of the system's monotonic clock. Errors have their names in Python.
 
@@ -88,6 +88,9 @@ class Driver:
         block = Block(self, key, f"{key} #{next(self._ids)}")
         self.send("hold", id=block.name, key=key, options=options, **(nesting or {}))
         return block
+
+    def start_any(self, keys, **options):
+        return self.start(keys, {"is_any": True}, **options)
 
     def hold(self, key, **options):
         return self.start(key, **options).await_grant()

@@ -36,6 +36,7 @@ class Recovery:
             self.a_renewal_finds_that_the_key_holds_data,
             self.a_kill_of_the_node_costs_only_ephemeral_locks_and_short_leases,
             self.a_cancellation_right_after_a_kill_of_the_node_ends_a_wait,
+            self.any_key_and_a_version_outlast_a_kill_of_the_node,
         ]
 
     def _start(self, name: str, **options: Any) -> list[Block]:
@@ -128,6 +129,30 @@ class Recovery:
             self.node.await_waiters(waiter.key, 1)
             self.node.call("LOCK.CANCEL", waiter.key, self.node.call("LOCK.QUEUE", waiter.key)[0]["owner"])
             waiter.expect_end("LockCancelledError")
+
+    def any_key_and_a_version_outlast_a_kill_of_the_node(self) -> None:
+        pools = [[f"{name}:{driver.library}" for name in ("busy", "spare")] for driver in self.drivers]
+        for busy, _ in pools:
+            self._take_as_rival(busy)
+        holders = [driver.start_any(pool, **LONG).await_grant() for driver, pool in zip(self.drivers, pools, strict=True)]
+        older = self._queue("busy", supersede=7)
+        waiters = [driver.start_any(pool, **LONG) for driver, pool in zip(self.drivers, pools, strict=True)]
+        for _, spare in pools:
+            self.node.await_waiters(spare, 1)
+        self.node.kill()
+        self.node.start()
+        self._await_renewals(holders)
+        for (busy, spare), holder, superseded, waiter in zip(pools, holders, older, waiters, strict=True):
+            self.node.await_waiters(busy, 2)
+            self.node.call("LOCK.ACQUIRE", busy, "newer", "SUPERSEDE", 8)
+            superseded.expect_end("LockSupersededError")
+            expect_equal(f"the fence of {spare}", self.node.call("LOCK.INFO", spare)["fence"], holder.fence)
+            holder.end()
+            expect_equal("the key after the wait", waiter.await_grant().grant["key"], spare)
+            waiter.end()
+            self.node.await_free(spare)
+            self.node.await_waiters(busy, 0)
+            expect_equal(f"the holder of {busy}", self.node.call("LOCK.INFO", busy)["owner"], "rival")
 
     def a_kill_of_the_node_costs_only_ephemeral_locks_and_short_leases(self) -> None:
         holders, readers, released = self._hold("kept"), self._hold("kept:shared", shared=True), self._hold("released")
