@@ -105,6 +105,13 @@ fn each_call_has_one_outcome_and_the_oldest_comes_first(fixture: &Fixture) {
     assert!(found.iter().all(|outcome| outcome.field("fence") == Reply::Nil && outcome.field("ttl") == Reply::Nil));
     let stats = client.run("LOCK.STATS");
     assert_eq!(["timeouts", "cancelled", "queue_depth"].map(|name| stats.field(name).int()), [1, 3, 1]);
+
+    let ask_for_any = "LOCK.ACQUIREANY 1 k any WAIT 60000 ASYNC";
+    assert_eq!(client.run(ask_for_any), Reply::Int(0));
+    for (command, reason) in [(ask_for_any, "replaced"), ("LOCK.CANCEL k any", "command")] {
+        client.run(command);
+        assert_eq!(outcome(&mut client).field("reason"), Reply::bulk(reason));
+    }
 }
 
 fn the_ttl_is_what_is_left_when_the_outcome_is_delivered(fixture: &Fixture) {

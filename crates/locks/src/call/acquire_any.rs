@@ -129,18 +129,25 @@ pub(super) struct AcquireAnyCall<'a> {
     requester: &'a dyn Requester,
     deadline: Cell<Option<MonotonicTime>>,
     is_queued: Option<&'a Cell<bool>>,
+    cancel_reason: Cell<&'static str>,
 }
 
 impl<'a> AcquireAnyCall<'a> {
     pub fn new(first: AcquireCall<'a>, keys: &'a [LockKey], requester: &'a dyn Requester) -> Self {
         let wait_ms = first.acquirer.node.settings.cap_wait_ms(first.args.wait_ms);
         let deadline = Cell::new((wait_ms > 0).then(|| first.arrived_at.plus_ms(wait_ms)));
-        AcquireAnyCall { first, keys, requester, deadline, is_queued: None }
+        let cancel_reason = Cell::new(AcquireResult::NotGranted.cancel_reason());
+        AcquireAnyCall { first, keys, requester, deadline, is_queued: None, cancel_reason }
     }
 
     /// Makes the call set `is_queued` once it is in the queues of all its keys.
     pub fn reporting_to(self, is_queued: &'a Cell<bool>) -> Self {
         AcquireAnyCall { is_queued: Some(is_queued), ..self }
+    }
+
+    /// Why the call has got nil before its deadline, if it has.
+    pub fn cancel_reason(&self) -> &'static str {
+        self.cancel_reason.get()
     }
 
     /// Returns `None` for nil.
@@ -330,7 +337,10 @@ impl<'a> AcquireAnyCall<'a> {
                 return Ok(Round::Interrupted(LockError::unavailable(why, CommandOutcome::NotGranted)));
             }
             Some(answer @ AcquireResult::Granted { .. }) => answer,
-            Some(refusal) => return call.record_and_reply(&lease, refusal, clock.now()).map(|_| Round::Refused),
+            Some(refusal) => {
+                self.cancel_reason.set(refusal.cancel_reason());
+                return call.record_and_reply(&lease, refusal, clock.now()).map(|_| Round::Refused);
+            }
         };
         if let AcquireResult::Granted { grant, is_new: true, .. } = &answer {
             waiter.set_undelivered_grant(Some(grant));

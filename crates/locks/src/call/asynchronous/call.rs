@@ -144,14 +144,14 @@ impl AsyncCall {
         let first = AcquireCall { ctx: &ctx, ..self.as_acquire() };
         let deadline = self.arrived_at.plus_ms(first.acquirer.node.settings.cap_wait_ms(self.args.wait_ms));
         // The outcome undoes its grant if the client never reads it.
-        let choice = AcquireAnyCall::new(first, &keys.named, &|| true).reporting_to(&is_queued).run().await;
-        Progress::Ended(match choice {
+        let call = AcquireAnyCall::new(first, &keys.named, &|| true).reporting_to(&is_queued);
+        Progress::Ended(match call.run().await {
             Ok(Some(choice)) => {
                 keys.reordered.get_or_init(|| choice.reorder(&keys.named));
                 self.conclude(&choice.lease, Some(deadline), Some(choice.answer)).await
             }
             Ok(None) if self.record_result(&Ok(LockReply::Nil)) >= deadline => CallEnd::TimedOut,
-            Ok(None) => CallEnd::Cancelled,
+            Ok(None) => CallEnd::Cancelled(call.cancel_reason()),
             Err(error) => self.fail(error),
         })
     }
@@ -197,9 +197,7 @@ impl AsyncCall {
                 CallEnd::Granted(RecordedGrant { grant, is_new, lease_ms, earliest_start, first_lease })
             }
             _ if deadline.is_none_or(|deadline| now >= deadline) => CallEnd::TimedOut,
-            (_, Some(AcquireResult::Replaced)) => CallEnd::Cancelled("replaced"),
-            (_, Some(AcquireResult::ShuttingDown)) => CallEnd::Cancelled("off"),
-            _ => CallEnd::Cancelled("command"),
+            (_, answer) => CallEnd::Cancelled(answer.unwrap_or(AcquireResult::NotGranted).cancel_reason()),
         }
     }
 

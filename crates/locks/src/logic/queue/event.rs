@@ -305,6 +305,17 @@ pub enum AcquireResult {
     ShuttingDown,
 }
 
+impl AcquireResult {
+    /// The `reason` of the outcome `cancelled`, for a wait that has ended early with this answer.
+    pub fn cancel_reason(&self) -> &'static str {
+        match self {
+            AcquireResult::Replaced => "replaced",
+            AcquireResult::ShuttingDown => "off",
+            _ => "command",
+        }
+    }
+}
+
 /// An effect that the caller of `WaitQueue::handle_event` must carry out.
 #[derive(Debug, Clone)]
 pub enum Action {
