@@ -151,7 +151,7 @@ impl AsyncCall {
                 self.conclude(&choice.lease, Some(deadline), Some(choice.answer)).await
             }
             Ok(None) if self.record_result(&Ok(LockReply::Nil)) >= deadline => CallEnd::TimedOut,
-            Ok(None) => CallEnd::Cancelled(call.cancel_reason()),
+            Ok(None) => self.cancel(call.cancel_reason()),
             Err(error) => self.fail(error),
         })
     }
@@ -197,8 +197,14 @@ impl AsyncCall {
                 CallEnd::Granted(RecordedGrant { grant, is_new, lease_ms, earliest_start, first_lease })
             }
             _ if deadline.is_none_or(|deadline| now >= deadline) => CallEnd::TimedOut,
-            (_, answer) => CallEnd::Cancelled(answer.unwrap_or(AcquireResult::NotGranted).cancel_reason()),
+            (_, answer) => self.cancel(answer.unwrap_or(AcquireResult::NotGranted).cancel_reason()),
         }
+    }
+
+    /// In the mode `off`, a new call is refused like one that does not wait, so its answer has no reason of its own.
+    fn cancel(&self, reason: &'static str) -> CallEnd {
+        let may_wait = self.context.acquirer.node.settings.lock_keys.read(|rules| rules.allows_waiting());
+        CallEnd::Cancelled(if may_wait { reason } else { AcquireResult::ShuttingDown.cancel_reason() })
     }
 
     /// The reply to a call that is granted at once.
