@@ -126,7 +126,7 @@ impl<'a> EpochRound<'a> {
         self.open_slots(runner.connections, begun_at, &excluded).await?;
         let roster = if is_alone { Roster::default() } else { runner.participant.roster().clone() };
         let min_trusted_fence = (!is_alone).then(|| self.min_trusted_fence(&roster));
-        self.report_to_register(round_started_at, &roster, runner.restorer.totals.has_lost_hold);
+        self.report_to_register(round_started_at, &roster, runner.restorer.totals);
         self.record_completion(&roster, runner.restorer.totals, started_at);
         Ok(Recovered { min_trusted_fence, refusal: runner.restorer.refusal })
     }
@@ -148,7 +148,7 @@ impl<'a> EpochRound<'a> {
         }
         self.recovery.leases.numbers().raise_all(store.fences().fence_floor() - 1);
         self.open_slots(connections, begun_at, &ExcludedSlots::default()).await?;
-        self.report_to_register(started_at, &Roster::default(), false);
+        self.report_to_register(started_at, &Roster::default(), RecoveryTotals::default());
         Ok(true)
     }
 
@@ -174,9 +174,9 @@ impl<'a> EpochRound<'a> {
         Ok(())
     }
 
-    fn report_to_register(&self, started_at: MonotonicTime, roster: &Roster, has_lost_hold: bool) {
+    fn report_to_register(&self, started_at: MonotonicTime, roster: &Roster, totals: RecoveryTotals) {
         if self.prior_knowledge != PriorKnowledge::OtherMasters {
-            self.recovery.report_recovery((&self.master.keys, self.epoch), (None, started_at), roster, has_lost_hold);
+            self.recovery.report_recovery((&self.master.keys, self.epoch), (None, started_at), roster, totals);
         }
     }
 

@@ -35,6 +35,8 @@ pub struct RecoveryTotals {
     pub conflicts: u64,
     /// The recovery has failed to restore a `LOCK.*` hold that had not ended.
     pub has_lost_hold: bool,
+    /// A lease of this node has given way to a peer's later record.
+    pub has_yielded_lease: bool,
 }
 
 /// How far a phase has come.
@@ -158,6 +160,8 @@ impl<'a> Restorer<'a> {
         if let Some(ledger) = ledgers.get(self.progress.compared) {
             self.progress.compared += 1;
             let lost = restore::apply_digests(&mut ledger.lock(), &self.digests, &self.cutoffs, self.trust, self.now());
+            self.totals.has_yielded_lease |=
+                !lost.is_empty() || restore::has_superseded_lease(&ledger.lock(), self.now());
             lost.iter().for_each(|lease| self.on_lease_lost(lease, "its key has had another holder"));
             return Ok((false, excluded));
         }

@@ -211,9 +211,8 @@ impl<'a> SlotRounds<'a> {
         };
         if let Some((scope, _)) = self.entered.as_ref().filter(|(scope, _)| scope.restores_all) {
             let roster = runner.participant.roster();
-            let has_lost_hold = runner.restorer.totals.has_lost_hold;
             let round = (Some(scope.slots.clone()), recovery.leases.now());
-            recovery.report_recovery((&master.keys, epoch), round, roster, has_lost_hold);
+            recovery.report_recovery((&master.keys, epoch), round, roster, runner.restorer.totals);
         }
         self.finish(&excluded, runner.restorer.totals);
         connections.set_importer(None);

@@ -51,9 +51,19 @@ impl IndexedKey {
             _ if state == KeyState::Absent => None,
             Some((LastState::Unclaimed, _)) => Some(Origin::Write),
             _ if self.is_held_in(state) => Some(Origin::Take),
-            Some((LastState::Lock, number)) if is_current => Some(Origin::WriteToLock(number)),
+            Some((LastState::Lock, number)) if is_current && !self.has_become_data(number, state) => {
+                Some(Origin::WriteToLock(number))
+            }
             _ => None,
         }
+    }
+
+    /// Whether something other than a `LOCK.*` hold has replaced such a hold. The ID of a `LOCK.*` hold is its fence, which is at most the
+    /// `number` of its record. The ID of a library's hold is a hash, which is that small once in ten thousand times.
+    fn has_become_data(&self, number: u64, state: KeyState<'_>) -> bool {
+        let is_hold =
+            matches!(state, KeyState::Present { content: Ok(value), .. } if LockValue::parse(value).is_some());
+        self.hold_id <= number && !is_hold
     }
 
     /// Whether a key in `state` still has the indexed hold. Any other value may be data.

@@ -23,6 +23,7 @@ use crate::context::RecoveryContext;
 use crate::logic::Roster;
 use crate::logic::register::{CompletedRecovery, Departure, GrantorNode};
 use crate::messages::ANSWER_TIMEOUT;
+use crate::restorer::RecoveryTotals;
 use liveness_socket::LivenessSocket;
 
 pub use copies::copy_long_leases;
@@ -48,7 +49,7 @@ impl RecoveryContext {
         (keys, epoch): (&KeyRange, &Epoch),
         (slots, started_at): (Option<SlotSet>, MonotonicTime),
         roster: &Roster,
-        has_lost_hold: bool,
+        totals: RecoveryTotals,
     ) {
         let Some(gate) = self.grant_gate.as_deref() else { return };
         let lacks_memory = self.leases.usage().unprotected[Unprotected::Memory] > 0;
@@ -63,7 +64,8 @@ impl RecoveryContext {
             slots: slots.unwrap_or_else(|| slots_of(keys)),
             present_nodes: roster.members().map(str::to_owned).collect(),
             silent_nodes: roster.silent_nodes().map(str::to_owned).collect(),
-            has_lost_leases: has_lost_hold || lacks_memory,
+            has_lost_leases: totals.has_lost_hold || lacks_memory,
+            has_yielded_leases: totals.has_yielded_lease,
         };
         gate.update(|state| state.on_recovery(recovery, self));
         gate.update_requests.send_replace(());

@@ -356,6 +356,12 @@ impl LeaseRegistry {
         self.ledger(key).knows_fence(key, fence)
     }
 
+    /// Whether a call through this node has ended the hold with `fence`, or a later one.
+    pub fn has_released(&self, key: &LockKey, fence: Fence) -> bool {
+        let ledger = self.ledger(key);
+        ledger.find(key).is_some_and(|at| ledger.entry(at).released_fence >= fence.0)
+    }
+
     /// The names of this node's locks in `db`. One that seems to have run out may have been extended elsewhere.
     pub fn lock_names(&self, db: Db) -> FastSet<Arc<[u8]>> {
         let mut names = FastSet::default();

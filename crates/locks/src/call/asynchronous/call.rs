@@ -193,7 +193,11 @@ impl AsyncCall {
                 let earliest_start = offered_at.max(lease.earliest_start());
                 let first_lease = self.recorded_lease(&grant);
                 let extended_ms = extended_until.map_or(u64::MAX, |until| until.micros_since(now) / 1000);
-                let lease_ms = if lease.has_ended() { 0 } else { extended_ms.min(lease.lease_ms) };
+                // A release or `LOCK.FORCE` can overtake the grant's confirmation.
+                let leases = self.context.acquirer.node.store.leases();
+                let has_ended =
+                    lease.has_ended() || leases.has_released(&self.key().for_value(&grant.value), grant.fence);
+                let lease_ms = if has_ended { 0 } else { extended_ms.min(lease.lease_ms) };
                 CallEnd::Granted(RecordedGrant { grant, is_new, lease_ms, earliest_start, first_lease })
             }
             _ if deadline.is_none_or(|deadline| now >= deadline) => CallEnd::TimedOut,

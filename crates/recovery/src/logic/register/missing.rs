@@ -28,6 +28,8 @@ pub struct CompletedRecovery {
     pub silent_nodes: Vec<String>,
     /// This node has not restored all its own `LOCK.*` leases.
     pub has_lost_leases: bool,
+    /// Some of its leases have given way to its peers' later records.
+    pub has_yielded_leases: bool,
 }
 
 /// Another node's entry, and when this node last read it.
@@ -67,8 +69,12 @@ impl GrantorState {
             earlier.slots.subtract(&recovery.slots);
         }
         self.unreconciled.retain(|earlier| !earlier.slots.is_empty());
-        if recovery.has_lost_leases {
+        // B recovers a master without A, and so numbers a hold anew that A has released and granted to another. If that master fails too
+        // and A takes part, B's record wins. So the guard for A's leases must run to its end. A late node sees such a record as a conflict.
+        if recovery.has_lost_leases || (recovery.has_yielded_leases && !recovery.is_late) {
             self.lost_leases_until = node.now().plus_ms(self.bound_ms());
+        }
+        if recovery.has_lost_leases {
             // For a late node, either the others have begun a guard, or its keys have been free since their recovery.
             if self.is_strict || !recovery.is_late {
                 missing.push(MissingLeases {
@@ -92,7 +98,7 @@ impl GrantorState {
             affected.for_each(Registration::forget_seen);
         }
         self.recovery_count += 1;
-        let CompletedRecovery { epoch, slots, present_nodes, .. } = recovery;
+        let CompletedRecovery { epoch, slots, present_nodes, silent_nodes, .. } = recovery;
         let number = self.recovery_count;
         let completed_at = node.now();
         self.unreconciled.push(UnreconciledRecovery {
@@ -101,6 +107,7 @@ impl GrantorState {
             slots,
             completed_at,
             present_nodes,
+            has_silent_nodes: !silent_nodes.is_empty(),
             earlier_guards,
             markers,
             expected,

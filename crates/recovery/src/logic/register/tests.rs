@@ -412,6 +412,44 @@ fn a_guard_lasts_for_the_recent_leases_of_the_missing_node() {
 }
 
 #[test]
+fn no_node_grants_until_each_member_of_a_round_with_a_silent_node_has_stored_its_guards() {
+    let mut deployment = Deployment::new(false, &["a", "b"]);
+    deployment.run_for(GRACE_MS);
+    deployment.nodes.remove("b");
+    (deployment.epoch, deployment.fields) = (1, BTreeMap::new());
+    deployment.start("new", MAX_TTL_MS);
+    let members = vec!["a".to_owned(), "new".to_owned()];
+    let round = CompletedRecovery { silent_nodes: vec!["b".to_owned()], ..recovery(1, deployment.now_ms, members) };
+    for node in deployment.nodes.values_mut() {
+        node.state.unregister(node.id);
+        node.state.on_recovery(round.clone(), &node.facts);
+        node.id = node.state.register("1");
+    }
+    deployment.node("a").is_paused = true;
+    deployment.run_for(2 * TICK_MS);
+    assert_eq!(deployment.permit("new"), Permit::None);
+    deployment.node("a").is_paused = false;
+    assert_guard(deployment.wait_ms("new") + 2 * TICK_MS, MAX_TTL_MS);
+}
+
+#[test]
+fn a_node_that_returns_leaves_its_guard_if_one_of_its_leases_has_given_way() {
+    for has_yielded_leases in [false, true] {
+        let mut deployment = Deployment::new(false, &["a", "b"]);
+        deployment.run_for(GRACE_MS);
+        deployment.node("b").is_paused = true;
+        deployment.run_for(2 * GRACE_MS);
+        deployment.restart_master();
+        let members = vec!["a".to_owned(), "b".to_owned()];
+        let round = CompletedRecovery { has_yielded_leases, ..recovery(1, deployment.now_ms, members) };
+        let returned = deployment.node("b");
+        returned.state.on_recovery(round, &returned.facts);
+        let wait_ms = deployment.wait_ms("a");
+        assert_eq!(wait_ms > 2 * GRACE_MS, has_yielded_leases, "{wait_ms}");
+    }
+}
+
+#[test]
 fn a_node_that_returns_ends_its_guard() {
     for is_strict in [false, true] {
         let mut deployment = Deployment::new(is_strict, &["a", "b"]);

@@ -22,6 +22,7 @@ pub(super) struct UnreconciledRecovery {
     pub slots: SlotSet,
     pub completed_at: MonotonicTime,
     pub present_nodes: Vec<String>,
+    pub has_silent_nodes: bool,
     /// The guards that had begun before it. Empty if this node has not followed its slots, and so cannot tell.
     pub earlier_guards: Vec<u64>,
     /// The markers of the earlier registers. Empty after a move, because a marker says nothing about keys that have moved.

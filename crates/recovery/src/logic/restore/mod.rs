@@ -10,6 +10,6 @@ mod tests;
 pub use digest::{DIGEST_BYTES, Digest, DigestSet, encode_digests};
 pub use steps::{
     Cutoffs, LostLease, Resolution, Trust, WritePhase, apply_digests, claim_locks, collect_digests, collect_extensions,
-    collect_highest_numbers, collect_unclaimed_locks, has_displaced_holder, recovery_steps, resolve_mismatch,
-    unrestored_lease,
+    collect_highest_numbers, collect_unclaimed_locks, has_displaced_holder, has_superseded_lease, recovery_steps,
+    resolve_mismatch, unrestored_lease,
 };

@@ -212,6 +212,11 @@ pub fn apply_digests(
     lost
 }
 
+/// Whether a peer has a later record of a key on which this node has a running lease of its own.
+pub fn has_superseded_lease(ledger: &Ledger, now: MonotonicTime) -> bool {
+    ledger.entries().any(|entry| entry.is_lease() && entry.is_superseded && !entry.is_copy() && entry.until > now)
+}
+
 fn lose_lease(ledger: &mut Ledger, at: usize, is_conflict: bool, now: MonotonicTime) -> Option<LostLease> {
     let entry = ledger.entry(at);
     debug_assert_ne!(entry.role, Role::Absent, "a state ends only once");

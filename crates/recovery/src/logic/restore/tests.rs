@@ -551,6 +551,17 @@ fn a_later_hold_ends_one_that_it_could_not_have_joined() {
 }
 
 #[test]
+fn a_successor_takes_what_has_replaced_a_native_hold_for_data() {
+    for (held, is_lock) in [(hold(10), false), (ANN.to_vec(), true)] {
+        let mut list = ChunkWriter::default();
+        ledger(&[(10, Take(&held))]).collect_index_keys(|_| true, IndexDetail::Handover, NOW, &mut list);
+        let Chunk { keys, .. } = Chunk::decode(&list.finish()[0].bytes).unwrap();
+        assert_eq!(keys[0].origin_of(present(BOB), true).is_some(), is_lock);
+        assert!(keys[0].origin_of(present(&hold(20)), true).is_some(), "the hold was transferred");
+    }
+}
+
+#[test]
 fn a_successor_recovers_like_the_node_that_has_stopped() {
     for (writes, expected) in [(&[(10, Take(ANN))][..], Some(ANN)), (&[(10, Take(BOB)), (20, Release(BOB))], None)] {
         let stopping = ledger(writes);

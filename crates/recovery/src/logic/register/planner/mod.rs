@@ -154,7 +154,8 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
                 self.begin_guard(until.micros_since(since).div_ceil(1000), &unreconciled.slots, node.as_deref());
             }
         }
-        let is_awaiting = self.state.is_strict && (awaits_unlisted || awaits_listed);
+        let is_awaiting =
+            if self.state.is_strict { awaits_unlisted || awaits_listed } else { self.awaits_member(&undecided) };
         let is_new = !self.register.is_reconciled() || self.unreconciled().next().is_some();
         if is_new && (is_awaiting || !self.master.is_confirmed) {
             return GrantorStatus::Admitted;
@@ -182,6 +183,18 @@ impl<'a, N: GrantorNode> Planner<'a, N> {
                 GrantorStatus::Admitted
             }
         }
+    }
+
+    /// Whether a member of a round with a silent node has yet to write its entry, which comes with its guards. That member may be the
+    /// only one that knows the silent node's bound, and may not get this node's messages.
+    fn awaits_member(&self, undecided: &[&UnreconciledRecovery]) -> bool {
+        let is_recent =
+            |recovery: &UnreconciledRecovery| self.node.now() < recovery.completed_at.plus_ms(self.state.grace_ms);
+        let has_entry = |node: &str| self.register.grantor(node).is_some_and(|it| it.status != GrantorStatus::Expected);
+        let recoveries = undecided.iter().filter(|recovery| recovery.has_silent_nodes && is_recent(recovery));
+        recoveries
+            .flat_map(|recovery| &recovery.present_nodes)
+            .any(|node| node != self.state.name() && !has_entry(node))
     }
 
     /// Lists the grantors of earlier registers that this one lacks. Returns whether there are any.
