@@ -26,8 +26,8 @@ HOLD_S = 0.003
 
 
 def _ask(job: Connection, keys: list[str], owner: str) -> None:
-    call = ("LOCK.ACQUIRE", keys[0]) if len(keys) == ONE else ("LOCK.ACQUIREANY", len(keys), *keys)
-    job.send(*call, owner, "TTL", LEASE_MS, "WAIT", LEASE_MS)
+    call = ["LOCK.ACQUIRE"] if len(keys) == ONE else ["LOCK.ACQUIREANY", str(len(keys))]
+    job.send(*call, *keys, owner, "TTL", LEASE_MS, "WAIT", LEASE_MS)
 
 
 def _read_grant(job: Connection, keys: list[str]) -> None:
