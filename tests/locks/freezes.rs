@@ -19,6 +19,21 @@ fn await_refusal(wire: &mut Wire, key: &str) {
     });
 }
 
+/// Clients ask again after `-FROZEN`, so a cancelled build would run after the thaw.
+#[test]
+fn a_wait_that_is_cancelled_during_a_freeze_gets_nil() {
+    let fixture = Fixture::new();
+    let mut admin = fixture.lockgate.wire();
+    freeze(&mut admin, "env:*");
+    for call in ["LOCK.ACQUIRE env:1 ann", "LOCK.ACQUIREANY 2 env:1 env:2 ann", "LOCK.ACQUIREALL 2 env:1 env:2 ann"] {
+        let mut waiter = fixture.lockgate.wire();
+        waiter.ask_line(&format!("{call} WAIT 600000"));
+        eventually("the call waits", || (admin.run("LOCK.QUEUE env:1").items().len() == 1).then_some(()));
+        assert_eq!(admin.run("LOCK.CANCEL env:1 ann"), Reply::Int(1), "{call}");
+        assert_eq!(waiter.reply(), Reply::Nil, "{call}");
+    }
+}
+
 #[test]
 fn a_freeze_survives_the_restart_of_every_node_and_of_the_upstream() {
     let Fixture { lockgate, mut server } = Fixture::new();

@@ -151,8 +151,12 @@ impl Acquisition<'_> {
             Rival::Holds => return Ok(Some(Answer::Taken("holds"))),
             Rival::MayHold => return Ok(Some(Answer::InDoubt)),
             Rival::Waits => return Ok(Some(Answer::Taken("waits for"))),
-            // Two waiters would both be granted. A free lock has no waiter, so a single try is safe.
-            Rival::MayWait => Duration::ZERO,
+            // That node would take this invocation's hold for its waiter's, also if the lock is free now.
+            Rival::MayWait => {
+                return Err(io::Error::other(
+                    "UNAVAILABLE a node does not answer, and another invocation under this owner could be waiting there",
+                ));
+            }
             Rival::None => {
                 let wait = self.deadline.saturating_duration_since(Instant::now());
                 self.invocation.sign(client, wait)?;

@@ -276,7 +276,7 @@ impl AcquireCall<'_> {
                 Err(LockError::ShuttingDown)
             }
             AcquireResult::ShuttingDown if acquirer.wait_queues.is_closing() => Err(LockError::ShuttingDown),
-            AcquireResult::NotGranted if args.fence.is_none() => {
+            AcquireResult::NotGranted if args.fence.is_none() && !self.has_ended_early(now) => {
                 acquirer.confirmation.ensure_may_grant(key, false)?;
                 self.ensure_not_frozen(now).map(|()| LockReply::Nil)
             }
@@ -308,6 +308,13 @@ impl AcquireCall<'_> {
         // A waiter looks again when a freeze ends.
         let since = if args.wait_ms == 0 { arrived_at } else { now };
         ensure_not_frozen_since(store, key, &level, clock.to_instant(since))
+    }
+
+    /// Whether a wait that has ended `now` was cancelled. It must not get the error of a freeze or a guard, after which clients ask again.
+    pub(super) fn has_ended_early(&self, now: MonotonicTime) -> bool {
+        let settings = &self.acquirer.node.settings;
+        let wait_ms = settings.cap_wait_ms(self.args.wait_ms);
+        wait_ms > 0 && now < self.arrived_at.plus_ms(wait_ms) && settings.lock_keys.read(|rules| rules.allows_waiting())
     }
 
     /// The lease of `grant`. That of a repeat ends at `max_hold`.

@@ -401,8 +401,12 @@ impl<'a> AcquireAnyCall<'a> {
         if wait_ms > 0 && acquirer.wait_queues.is_closing() {
             return Err(LockError::ShuttingDown);
         }
-        self.keys.iter().try_for_each(|key| acquirer.confirmation.ensure_may_grant(key, false))?;
         let now = acquirer.node.clock.now();
+        let may_wait_for = |key: &LockKey| acquirer.confirmation.ensure_may_grant(key, true).is_ok();
+        if self.first.has_ended_early(now) && self.keys.iter().any(may_wait_for) {
+            return Ok(());
+        }
+        self.keys.iter().try_for_each(|key| acquirer.confirmation.ensure_may_grant(key, false))?;
         (0..self.keys.len())
             .map(|index| self.call_on(index).ensure_not_frozen(now))
             .reduce(Result::or)

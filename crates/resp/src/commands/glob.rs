@@ -72,17 +72,22 @@ impl CompiledGlob {
     }
 
     /// Texts that stand for all matches, for a party that can only be asked about single names. Each wildcard is replaced by what no
-    /// other pattern spells out, and each `*` also by nothing. A class is replaced by its lowest byte, and also by its highest.
+    /// other pattern spells out, and each `*` also by nothing. A class is replaced by each of its members, and counts as `?` once that
+    /// would give too many texts.
     pub fn examples(&self) -> Vec<Vec<u8>> {
-        let spell = |star: &[u8], is_lowest: bool| {
-            let spell_element = |element: &Option<[u64; 4]>| {
-                let Some(bits) = element else { return star.to_vec() };
-                let mut bytes = (1..=u8::MAX).filter(|byte| bits[usize::from(byte / 64)] >> (byte % 64) & 1 == 1);
-                vec![if is_lowest { bytes.next() } else { bytes.next_back() }.unwrap_or(0)]
-            };
-            self.elements.iter().flat_map(spell_element).collect::<Vec<u8>>()
+        const SPELLINGS_MAX: usize = 64;
+        let spell = |star: &[u8], any_byte: u8| {
+            self.elements.iter().fold(vec![Vec::new()], |texts: Vec<Vec<u8>>, element| {
+                let Some(bits) = element else { return texts.iter().map(|text| [text, star].concat()).collect() };
+                let is_member = |byte: &u8| bits[usize::from(byte / 64)] >> (byte % 64) & 1 == 1;
+                let mut bytes: Vec<u8> = (0..=u8::MAX).filter(is_member).collect();
+                if bytes.is_empty() || texts.len() * bytes.len() > SPELLINGS_MAX {
+                    bytes = vec![any_byte];
+                }
+                texts.iter().flat_map(|text| bytes.iter().map(move |byte| [&text[..], &[*byte]].concat())).collect()
+            })
         };
-        let mut examples = vec![spell(ANY_KEY.as_bytes(), true), spell(b"", false)];
+        let mut examples = [spell(ANY_KEY.as_bytes(), 1), spell(b"", u8::MAX)].concat();
         examples.retain(|example| !example.is_empty());
         examples.dedup();
         examples
@@ -191,6 +196,7 @@ mod tests {
             ("orders:?", "orders:*", false),
             ("orders:??*", "orders:?*", false),
             ("?", "*", false),
+            ("team[13]:*", "team[1-3]:*", false),
         ] {
             let [outer_glob, inner_glob] = [outer, inner].map(|pattern| CompiledGlob::new(pattern.as_bytes()));
             assert_eq!(outer_glob.covers(&inner_glob), is_covered, "{outer} and {inner}");

@@ -26,8 +26,9 @@ pub async fn report_overruns(history: &HistoryQuery, stream: &EventStream) {
     let collector = &history.collector;
     loop {
         let call = collector.holds.next_late_call().await;
-        if call.has_lapsed_here || may_predate_memory(collector) || has_lapsed_on_peer(collector, &call).await {
-            report_if_overrun(history, stream, &call).await;
+        let has_lapsed = call.has_lapsed_here || has_lapsed_on_peer(collector, &call).await;
+        if has_lapsed || may_predate_memory(collector) {
+            report_if_overrun(history, stream, &call, has_lapsed).await;
             tokio::task::yield_now().await;
         }
     }
@@ -45,7 +46,7 @@ async fn has_lapsed_on_peer(collector: &HistoryCollector, call: &LateCall) -> bo
     collector.node.rpc.query_all_within(PEER_TIMEOUT, request, &[]).await.values().any(|has_lapsed| *has_lapsed)
 }
 
-async fn report_if_overrun(history: &HistoryQuery, stream: &EventStream, call: &LateCall) {
+async fn report_if_overrun(history: &HistoryQuery, stream: &EventStream, call: &LateCall, has_lapsed: bool) {
     let collector = &history.collector;
     let LateCall { key, client, at, .. } = call;
     let owner = if call.is_token { collector.holds.shown_owner(key, &call.owner, None) } else { call.owner[..].into() };
@@ -59,6 +60,10 @@ async fn report_if_overrun(history: &HistoryQuery, stream: &EventStream, call: &
     let has_grant = timeline
         .iter()
         .any(|entry| entry.kind == HistoryKind::Acquired && entry.at_us <= at_us && entry.owner == *owner);
+    // The node that remembers the grant would have seen its lease run out.
+    if has_grant && !has_lapsed {
+        return;
+    }
     if !has_grant && may_predate_memory(collector) {
         let unix_ms = 0..=at_us / 1000;
         let filter = Filter { key: key.clone(), is_glob: false, party: None, unix_ms, count: LOGGED_EVENTS_SEARCHED };

@@ -1,15 +1,10 @@
 //! The login of a request to the admin server. Unlike `AUTH`, it takes only a user that has a password.
 
-use std::time::Duration;
-
 use super::login::check_password;
 use super::{SessionAuth, is_wrong_password};
 use crate::session::SerialError;
 use lockgate_acl::execute_auth;
 use lockgate_upstream::connect::{Credentials, Identity, LinkKey};
-
-/// For how long a user who has signed in before waits for the upstream to check its password again.
-const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum SignInError {
@@ -56,15 +51,14 @@ impl SessionAuth {
         let key = LinkKey { identity: Identity::Named(credentials.clone().into()), ..self.key.clone() };
         let check = self.validate_on_upstream(credentials.auth_command(), &key);
         let is_known = signed_in.contains(hash);
-        let reply = if !is_known {
-            check.await?
-        } else if self.worker.router.available_master().is_available()
-            && let Ok(reply) = tokio::time::timeout(RECHECK_TIMEOUT, check).await
-            && !matches!(reply, Err(SerialError::Unavailable(_)))
-        {
-            reply?
-        } else {
+        // A link that has logged in earlier outlives its password, so only an upstream that is down excuses the check.
+        let may_skip_check = || is_known && !self.worker.router.available_master().is_available();
+        if may_skip_check() {
             return Ok(());
+        }
+        let reply = match check.await {
+            Err(SerialError::Unavailable(_)) if may_skip_check() => return Ok(()),
+            reply => reply?,
         };
         if reply.starts_with(b"-") {
             signed_in.remove(hash);
