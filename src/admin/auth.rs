@@ -146,7 +146,9 @@ impl AdminAuth {
         }
         if self.token.is_none() && self.upstream_password.as_ref().is_some_and(|password| presents(&password.current()))
         {
-            let user = credential.map(|sent| sent.name).filter(|name| name == self.upstream_user.as_bytes());
+            let user = credential
+                .map(|sent| sent.name)
+                .filter(|name| !name.is_empty() && name == self.upstream_user.as_bytes());
             return Ok(Admission::AllRights { user });
         }
         match credential {

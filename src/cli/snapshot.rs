@@ -232,7 +232,10 @@ pub(super) fn fetch_snapshot(
     fetch_locks(client, &mut snapshot, now_ms, scan)?;
     if let Value::Array(deadlocks) = client.call(&[b"LOCK.DEADLOCKS"])? {
         snapshot.deadlock_count = Some(deadlocks.iter().filter_map(|found| map_u64(found, "when")).count() as u64);
-        snapshot.silent_nodes.extend(deadlocks.iter().flat_map(missing_nodes));
+        // The reply also names the nodes that have stopped or were lost, which have no waiters.
+        let may_run =
+            |id: &String| snapshot.node_list_error.is_some() || snapshot.nodes.iter().any(|node| node.id == *id);
+        snapshot.silent_nodes.extend(deadlocks.iter().flat_map(missing_nodes).filter(may_run));
     }
     let (edges, error) = fetch_list(client, &[b"LOCK.GRAPH"], parse_wait_edge)?;
     (snapshot.wait_for_edges, snapshot.wait_graph_error) = (edges.into_iter().flatten().collect(), error);

@@ -205,6 +205,27 @@ fn no_command_and_no_route_shows_a_redis_user_another_teams_locks() {
 }
 
 #[test]
+fn a_slow_upstream_does_not_excuse_the_check_of_a_password() {
+    let teams = Teams::start(false);
+    assert_eq!(teams.ask("orders", "GET", "/api/locks").status, 200);
+    let mut direct = teams.server.wire();
+    direct.run("ACL SETUSER orders resetpass >new");
+    direct.run("CLIENT PAUSE 1200");
+    let status = teams.ask("orders", "GET", "/api/locks").status;
+    assert!([401, 503].contains(&status), "{status}");
+}
+
+#[test]
+fn a_default_user_with_key_restrictions_does_not_open_the_admin_port() {
+    let server = RedisServer::start();
+    let node = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], None);
+    let admin = Admin::of(&node);
+    assert_eq!(admin.ask("GET", "/api/graph").status, 200);
+    server.wire().run("ACL SETUSER default resetkeys ~public:* ~lockgate:*");
+    eventually("a credential is needed", || (admin.ask("GET", "/api/graph").status == 401).then_some(()));
+}
+
+#[test]
 fn a_user_freezes_and_thaws_only_what_it_may_write() {
     for teams in [true, false].map(Teams::start) {
         teams.login(0, "root").run("LOCK.ACQUIRE orders:1 ann TTL 600000");

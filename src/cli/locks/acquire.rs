@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use redis::Value;
 
-use super::rivals::{Invocation, Rival};
+use super::rivals::{Invocation, Rival, Turn};
 use super::steps::{lease_words, read_number, to_args, warn_of_short_lease};
 use crate::cli::args::LockRequest;
 use crate::cli::client::outage::is_timeout_or_disconnect;
@@ -134,7 +134,7 @@ impl Acquisition<'_> {
     fn ask(&mut self, connection: &mut Connection) -> io::Result<Answer> {
         let turns = self.invocation.take_turns(&mut connection.client)?;
         let unanswered_before = self.invocation.unanswered_count;
-        let answer = self.request_unless_taken(connection);
+        let answer = self.request_unless_taken(connection, &turns);
         if !answer.as_ref().is_err_and(is_timeout_or_disconnect) {
             self.invocation.end_turns(&mut connection.client, turns);
         }
@@ -146,7 +146,11 @@ impl Acquisition<'_> {
     }
 
     /// Returns `None` if the request waits in the queue.
-    fn request_unless_taken(&mut self, Connection { client, may_poll }: &mut Connection) -> io::Result<Option<Answer>> {
+    fn request_unless_taken(
+        &mut self,
+        Connection { client, may_poll }: &mut Connection,
+        turns: &[Turn],
+    ) -> io::Result<Option<Answer>> {
         let wait = match self.invocation.find_rival(client)? {
             Rival::Holds => return Ok(Some(Answer::Taken("holds"))),
             Rival::MayHold => return Ok(Some(Answer::InDoubt)),
@@ -163,6 +167,11 @@ impl Acquisition<'_> {
                 wait
             }
         };
+        if !turns.iter().all(Turn::has_time_left) {
+            return Err(io::Error::other(
+                "UNAVAILABLE looking for other invocations under this owner has taken too long; name fewer locks, or use a nearer node",
+            ));
+        }
         let blocking_time = if *may_poll { Duration::ZERO } else { wait.min(BLOCKING_WAIT_MAX) };
         let mut words = self.request_words(if *may_poll { wait } else { blocking_time });
         words.extend((*may_poll && !wait.is_zero()).then(|| "ASYNC".to_owned()));

@@ -41,7 +41,14 @@ impl DirectLocks<'_> {
             let connection = masters.master_for_key(name.as_bytes());
             let key = LockKey::new(connection.db, name.as_bytes());
             let is_rule_key = is_lock_by_name(rules, &key.name);
-            match block_on(store.release(&connection.caller(), &key, None, None, &[], script_context(), is_rule_key)) {
+            let caller = connection.caller();
+            let forgotten = block_on(store.version_store().may_exist(&caller, &key)).and_then(|may_exist| {
+                if may_exist { block_on(store.version_store().forget(&caller, &key)) } else { Ok(()) }
+            });
+            if let Err(reason) = forgotten {
+                status = Err(fail(format!("{}: its version of --supersede is not forgotten: {reason}", escape(name))));
+            }
+            match block_on(store.release(&caller, &key, None, None, &[], script_context(), is_rule_key)) {
                 Ok(freed) if freed.outcome == HolderOutcome::Applied => {
                     let record =
                         freed.forced_value.and_then(|value| LockRecord::from_redis_value(&key.name, &value, None));

@@ -49,6 +49,13 @@ pub(super) struct Turn {
     may_end_until: Instant,
 }
 
+impl Turn {
+    /// Whether a request that is sent now still reaches the node within the turn.
+    pub fn has_time_left(&self) -> bool {
+        Instant::now() < self.may_end_until + TURN_LEASE / 4
+    }
+}
+
 pub(super) struct Invocation<'a> {
     /// The locks that it asks for. In sorted order, two invocations cannot each wait for a turn of the other.
     keys: Vec<&'a str>,

@@ -64,6 +64,7 @@ fn use_lock_commands([one, other]: &[Lockgate; 2], groups: &[(&str, &str)]) {
     assert_eq!(ann.run("LOCK.ACQUIREALL 2 job:{b}1 job:{b}2 ann").items().len(), 2);
     assert_eq!(ann.run("LOCK.ACQUIREANY 2 job:any1 job:any2 ann").items().len(), 2);
     assert!(ann.run("LOCK.ACQUIRE job:newest ann SUPERSEDE 7").int() > 0);
+    ["job:any1", "job:newest"].into_iter().for_each(|key| ann.releases(key, "ann"));
     assert_eq!(ann.run("LOCK.RELEASEALL 2 job:{b}1 job:{b}2 ann"), Reply::Int(2));
     for (key, mode) in groups {
         ann.run(&format!("LOCK.ACQUIRE {key} ann {mode}")).int();

@@ -65,7 +65,7 @@ impl NameAccess {
 
     /// Which of `patterns` the caller may see. `patterns` is called only if the caller may not read all keys.
     pub async fn check(&self, ctx: &RequestContext, patterns: impl FnOnce() -> Vec<Vec<u8>>) -> VisibleNames {
-        if self.may_read_all(ctx).await {
+        if self.may_read_all_by(ctx, self.probe(ctx, [ANY_KEY.as_bytes()])).await {
             return VisibleNames::All;
         }
         let patterns = patterns().into_iter().filter(|pattern| ctx.authorizer.can_read_key(pattern, ctx.db));
@@ -78,8 +78,12 @@ impl NameAccess {
         VisibleNames::Only(patterns.into_iter().collect())
     }
 
-    /// Whether the caller may read all keys of all databases.
+    /// Whether the caller may read all keys of all databases. Waits for a slow upstream, because the answer opens owners and tokens.
     pub async fn may_read_all(&self, ctx: &RequestContext) -> bool {
+        self.may_read_all_by(ctx, async { check_readable(ctx, [ANY_KEY.as_bytes()]).await.ok() }).await
+    }
+
+    async fn may_read_all_by(&self, ctx: &RequestContext, probe: impl Future<Output = Option<Vec<bool>>>) -> bool {
         // The admin token shows all locks.
         if !ctx.may_see_data {
             return true;
@@ -87,7 +91,7 @@ impl NameAccess {
         if ctx.authorizer.uses_local_users() {
             return ctx.authorizer.can_read_all_keys();
         }
-        let answer = self.probe(ctx, [ANY_KEY.as_bytes()]).await.map(|answers| answers == [true]);
+        let answer = probe.await.map(|answers| answers == [true]);
         let mut last_answers = self.last_answers.lock();
         last_answers.extend(answer.map(|answer| (ctx.user.clone(), answer)));
         // Nearly every named user is restricted, and the default user hardly ever.

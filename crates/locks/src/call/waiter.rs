@@ -474,6 +474,9 @@ impl Waiter {
             self.is_answered = true;
             self.state.wait_graph_entry = None;
             let AcquireResult::Granted { grant, is_new, is_observed, replaced_value, .. } = &answer else {
+                if matches!(answer, AcquireResult::Superseded { .. }) {
+                    self.end_promotion();
+                }
                 let error = unconfirmed.filter(|_| self.is_overdue()).map(|error| *error);
                 return match error.or_else(|| self.state.limits.as_mut()?.error.take()) {
                     Some(error) if answer == AcquireResult::NotGranted => Err(error),
@@ -563,6 +566,10 @@ impl Waiter {
             let client = WaitingClient { owner: &self.shown_owner(), is_library, client: &ctx.client };
             self.waiters.stream.record_queued(&self.key, client, self.waiters.node.clock.now());
         }
+        self.end_promotion();
+    }
+
+    fn end_promotion(&self) {
         if let Principal::Owner(owner) = &self.request.caller {
             self.waiters.promotions.end(&self.key, owner.as_bytes());
         }

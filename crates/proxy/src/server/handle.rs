@@ -11,6 +11,7 @@ use crate::wire::encoded;
 use crate::worker::Worker;
 use lockgate_core::domain::{Db, Resp};
 use lockgate_engine::LockService;
+use lockgate_resp::commands::lock_permissions::ANY_KEY;
 use lockgate_resp::protocol::frame::decode;
 use lockgate_upstream::connect::{Identity, LinkKey};
 use lockgate_upstream::router::Router;
@@ -49,16 +50,23 @@ impl ProxyHandle {
             _ => {}
         }
         let checked = tokio::time::timeout(ACCESS_CHECK_TIMEOUT, shared.login_requirement.check(router)).await;
+        let has_answered = checked.is_ok();
         let is_login_required = checked.unwrap_or_else(|_| shared.login_requirement.latest());
+        let key = LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 };
         if shared.topology.endpoint().password.is_none() {
             // Lockgate is an anonymous client itself, so it gets nothing from an upstream that it has yet to reach.
-            return is_login_required != Some(true);
+            if is_login_required != Some(false) || !has_answered {
+                return is_login_required != Some(true);
+            }
+            // A node also knows the locks of the users whose keys the default user may not read.
+            let request = router.clone().call(key, encoded(&[b"GET", ANY_KEY.as_bytes()]));
+            let reply = tokio::time::timeout(ACCESS_CHECK_TIMEOUT, request).await;
+            return !matches!(reply, Ok(Ok(reply)) if reply.starts_with(b"-NOPERM"));
         }
         if is_login_required != Some(false) {
             return false;
         }
         // The default user may have fewer permissions than Lockgate's. With all commands, it can give itself any.
-        let key = LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 };
         let request = router.clone().call(key, encoded(&[b"ACL", b"GETUSER", b"default"]));
         let Ok(Ok(reply)) = tokio::time::timeout(ACCESS_CHECK_TIMEOUT, request).await else { return false };
         decode(&reply).ok().and_then(|user| user.get("commands")?.as_bytes()) == Some(b"+@all")
