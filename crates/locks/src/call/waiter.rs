@@ -474,14 +474,7 @@ impl Waiter {
             self.is_answered = true;
             self.state.wait_graph_entry = None;
             let AcquireResult::Granted { grant, is_new, is_observed, replaced_value, .. } = &answer else {
-                if matches!(answer, AcquireResult::Superseded { .. }) {
-                    self.end_promotion();
-                }
-                let error = unconfirmed.filter(|_| self.is_overdue()).map(|error| *error);
-                return match error.or_else(|| self.state.limits.as_mut()?.error.take()) {
-                    Some(error) if answer == AcquireResult::NotGranted => Err(error),
-                    _ => Ok(Some(answer)),
-                };
+                return self.conclude_refusal(answer, unconfirmed);
             };
             let waiters = &self.waiters;
             let key = &self.key;
@@ -558,6 +551,18 @@ impl Waiter {
         }
         let is_held = grants.restore_lease_since(since, (key, grant), self.lease_ms(), service).await;
         Ok(if is_held { ObservedGrant::Protected } else { ObservedGrant::Gone })
+    }
+
+    /// `unconfirmed` is the error of an earlier grant that was undone.
+    fn conclude_refusal(&mut self, answer: AcquireResult, unconfirmed: Option<Box<LockError>>) -> WaitResult {
+        if matches!(answer, AcquireResult::Superseded { .. }) {
+            self.end_promotion();
+        }
+        let error = unconfirmed.filter(|_| self.is_overdue()).map(|error| *error);
+        match error.or_else(|| self.state.limits.as_mut()?.error.take()) {
+            Some(error) if answer == AcquireResult::NotGranted => Err(error),
+            _ => Ok(Some(answer)),
+        }
     }
 
     fn on_granted(&self, ctx: &RequestContext, is_new: bool) {
