@@ -49,7 +49,7 @@ ACQUIREALL WAIT | Others | DEADLOCK / ERR / QUEUEFULL~ / granted / nil
 ACQUIREALL WAIT | OthersAwaited | DEADLOCK / ERR / QUEUEFULL / granted / nil
 ACQUIREALL WAIT | OwnClaim | asked / granted~
 ACQUIREALL WAIT | OthersClaim | QUEUEFULL~ / granted / nil
-ACQUIREALL WAIT | Value | DEADLOCK / QUEUEFULL~ / granted / nil
+ACQUIREALL WAIT | Value | DEADLOCK~ / QUEUEFULL~ / granted / nil
 ACQUIREALL WAIT | ValueAwaited | DEADLOCK / QUEUEFULL / granted / nil
 ACQUIREALL WAIT | Data | ERR
 CANCEL | Free | 0
