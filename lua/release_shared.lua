@@ -13,7 +13,7 @@ if not queue then
   return require('lib.release').run(require('lib.lock').open(key, nil, nil, floor, context), owner, terms, value, {})
 end
 
-local clock_estimate, node = context:match('^%d+\31(%d*)\31[01]\31([^\31]*)')
+local clock_estimate, node = context:match('^%d+\31(%d*)\31[0-4]\31([^\31]*)')
 local fence, forced = terms:match('^(%d*)\31[01]\31([01])$')
 local group = Group.open(key, KEYS[4], KEYS[5], node, clock_estimate)
 if group.err then return group end
