@@ -36,6 +36,7 @@ fn nothing_new_is_granted_while_holders_go_on(fixture: &Fixture) {
     let mut admin = near.client();
     let mut ann = far.client();
     let fence = ann.run("LOCK.ACQUIRE lock:held ann TTL 600000").int();
+    ann.run("LOCK.ACQUIRE lock:shared ann TTL 600000 SHARED").int();
     freeze(&mut admin, "lock:*");
     await_refusal(&mut ann, "lock:probe");
     for refused in [
@@ -60,6 +61,7 @@ fn nothing_new_is_granted_while_holders_go_on(fixture: &Fixture) {
         [info.field("held"), info.field("frozen_by"), info.field("frozen_reason")],
         [Reply::Int(0), Reply::bulk("default"), Reply::bulk("incident-7")]
     );
+    ann.releases("lock:shared", "ann");
     ann.releases("lock:held", "ann");
     assert!(ann.run("LOCK.ACQUIRE lock:held ann").is_error(FROZEN));
     assert_eq!([ann.run("LOCK.THAW lock:*"), ann.run("LOCK.THAW lock:*")], [Reply::Int(1), Reply::Int(0)]);
