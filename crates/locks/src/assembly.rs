@@ -216,7 +216,7 @@ impl Queues {
             queue_driver: queue_driver.clone(),
         });
         let promotions = Arc::new(Promotions::new(queue_driver.clone()));
-        let versions = Arc::new(Versions::new(node.clone(), wait_queues.clone()));
+        let versions = Arc::new(Versions::new(node.clone(), wait_queues.clone(), holds.clone()));
         Queues { confirmation, renewals, deadlocks, queue_driver, promotions, versions }
     }
 }

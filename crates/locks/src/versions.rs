@@ -3,28 +3,33 @@
 //! A call announces its version before its first attempt, and again before it reports a new grant. That second announcement alone decides
 //! who may hold the lock, so the lock scripts know no versions. The rest only ends waits early: the node that raises a version tells its
 //! peers, and every node announces the highest version of its waiters each second, in case Redis has lost it or a message was lost.
+//!
+//! A node that crashes between a grant and the second announcement leaves a hold that no client knows. The repeat of that call must not pass
+//! as the holder's own if a higher version has had the lock before it, so the second announcement also stores its fence.
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::domain::{FastSet, LockKey, MonotonicTime, OwnerId};
+use lockgate_core::domain::{FastSet, Fence, LockKey, MonotonicTime, OwnerId};
 use lockgate_core::group::is_group_marker;
-use lockgate_core::locks::wait::HeldBy;
+use lockgate_core::value::LockValue;
 use lockgate_node::Node;
 use lockgate_node::error::LockError;
-use lockgate_node::peers::query;
+use lockgate_node::hold_id::HoldId;
+use lockgate_node::peers::{LockReading, OrEmpty, query};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
-use lockgate_store::StoreError;
+use lockgate_store::versions::StoredVersions;
+use lockgate_store::{HeldLock, StoreError};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::router::Router;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::context::RequestContext;
+use crate::holds::Holds;
 use crate::logic::queue::{Event, WaitQueue};
-use crate::value::parse_holder;
 use crate::wait_queues::WaitQueues;
 
 const ANNOUNCE_INTERVAL_MS: u64 = 1000;
@@ -32,14 +37,15 @@ const ANNOUNCE_INTERVAL_MS: u64 = 1000;
 pub struct Versions {
     node: Arc<Node>,
     wait_queues: Arc<WaitQueues>,
+    holds: Arc<Holds>,
     /// The keys for which a call with a version has begun to wait since the last announcements.
     newly_awaited: Mutex<FastSet<LockKey>>,
     has_new_waiter: Notify,
 }
 
 impl Versions {
-    pub fn new(node: Arc<Node>, wait_queues: Arc<WaitQueues>) -> Self {
-        Versions { node, wait_queues, newly_awaited: Mutex::default(), has_new_waiter: Notify::new() }
+    pub fn new(node: Arc<Node>, wait_queues: Arc<WaitQueues>, holds: Arc<Holds>) -> Self {
+        Versions { node, wait_queues, holds, newly_awaited: Mutex::default(), has_new_waiter: Notify::new() }
     }
 
     /// Announces the version of a new call. Fails if the call is superseded, unless its owner holds the lock.
@@ -51,36 +57,62 @@ impl Versions {
         version: u64,
         deadline: Option<MonotonicTime>,
     ) -> Result<(), LockError> {
-        let highest = self.announce_with_retries(&ctx.client_link, key, version, deadline).await?;
-        let is_holder = || self.is_holder(&ctx.client_link, key, owner);
-        if highest > version && !self.retry(deadline, is_holder).await? {
-            return Err(LockError::Superseded { key: key.clone(), version, highest });
+        let link = &ctx.client_link;
+        let stored = self.retry(deadline, || self.announce(link, key, version, None)).await?;
+        let Some(highest) = stored.highest.filter(|highest| *highest > version) else { return Ok(()) };
+        let newer_fence = stored.last_grant.filter(|(granted, _)| *granted > version).map(|(_, fence)| fence);
+        match self.retry(deadline, || self.is_holder(link, key, owner, newer_fence)).await? {
+            true => Ok(()),
+            false => Err(LockError::Superseded { key: key.clone(), version, highest }),
         }
-        Ok(())
     }
 
-    async fn is_holder(&self, caller: &LinkCaller, key: &LockKey, owner: &OwnerId) -> Result<bool, StoreError> {
+    /// A hold that began after `newer_fence`, the grant to a higher version, counts only if a client has heard of it.
+    async fn is_holder(
+        &self,
+        caller: &LinkCaller,
+        key: &LockKey,
+        owner: &OwnerId,
+        newer_fence: Option<u64>,
+    ) -> Result<bool, StoreError> {
         let store = &self.node.store;
-        Ok(match store.read_holder(caller, key, true).await? {
-            Some(held) if is_group_marker(&held.value) => {
-                store.read_holder(caller, &key.for_holder(owner.as_bytes()), true).await?.is_some()
-            }
-            Some(held) => {
-                matches!(parse_holder(&held.value), Some(HeldBy::Owner { owner: holder, .. }) if holder == *owner)
-            }
-            None => false,
-        })
+        let mut key = key.clone();
+        let mut held = store.read_holder(caller, &key, true).await?;
+        if held.as_ref().is_some_and(|held| is_group_marker(&held.value)) {
+            key = key.for_holder(owner.as_bytes());
+            held = store.read_holder(caller, &key, true).await?;
+        }
+        let Some(held) = held else { return Ok(false) };
+        let is_owners = |hold: &LockValue| hold.owner == owner.as_bytes() && !hold.is_claim && !hold.is_provisional();
+        let Some(hold) = LockValue::parse(&held.value).filter(is_owners) else { return Ok(false) };
+        Ok(hold.is_reacquired
+            || newer_fence.is_none_or(|fence| hold.fence.0 < fence)
+            || self.is_recorded(key, &held, &hold).await)
     }
 
-    /// Returns the highest version that has asked for `key`, which is at least `version`.
-    pub async fn announce_with_retries(
+    /// Whether a node has recorded the hold, as it does when it reports a grant.
+    async fn is_recorded(&self, key: LockKey, held: &HeldLock, hold: &LockValue<'_>) -> bool {
+        if self.holds.table().fence(&key, self.node.clock.now()) == Some(hold.fence) {
+            return true;
+        }
+        let id = HoldId::from_value(&held.value).0;
+        let lock = LockReading { key, hold: id, left_ms: OrEmpty(held.left_ms), is_unique: true, node: hold.node.to_vec() };
+        let responses = self.node.rpc.query_all(query::FindHolders { locks: vec![lock] }).await;
+        responses.values().flatten().any(|lock| lock.holder.0.is_some())
+    }
+
+    /// Announces the version of a call that was granted `fence`. Fails if the call is superseded.
+    pub async fn verify_grant(
         &self,
         caller: &LinkCaller,
         key: &LockKey,
         version: u64,
+        fence: Fence,
         deadline: Option<MonotonicTime>,
-    ) -> Result<u64, LockError> {
-        self.retry(deadline, || self.announce(caller, key, version)).await
+    ) -> Result<(), LockError> {
+        let stored = self.retry(deadline, || self.announce(caller, key, version, Some(fence))).await?;
+        let higher = stored.highest.filter(|highest| *highest > version);
+        higher.map_or(Ok(()), |highest| Err(LockError::Superseded { key: key.clone(), version, highest }))
     }
 
     /// Outlasts an outage until `deadline`, as the attempts of a waiting call do. Without one, it repeats only a lost reply, once.
@@ -106,19 +138,26 @@ impl Versions {
         }
     }
 
-    async fn announce(&self, caller: &LinkCaller, key: &LockKey, mut version: u64) -> Result<u64, StoreError> {
+    /// The highest version in the result is at least `version`.
+    async fn announce(
+        &self,
+        caller: &LinkCaller,
+        key: &LockKey,
+        mut version: u64,
+        mut granted: Option<Fence>,
+    ) -> Result<StoredVersions, StoreError> {
         loop {
-            let stored = self.node.store.version_store().raise(caller, key, version).await?;
-            let highest = stored.map_or(version, |stored| stored.max(version));
+            let stored = self.node.store.version_store().raise(caller, key, version, granted.take()).await?;
+            let highest = stored.highest.map_or(version, |stored| stored.max(version));
             let mut waiting = self.end_lower_waits(key, highest);
-            if stored < Some(version) {
+            if stored.highest < Some(version) {
                 let responses = self.node.rpc.query_all(query::Supersede { key: key.clone(), version }).await;
                 waiting = responses.values().copied().fold(waiting, Ord::max);
             }
             // A waiter has a higher version only if Redis has lost that.
             match waiting.filter(|waiting| *waiting > highest) {
                 Some(waiting) => version = waiting,
-                None => return Ok(highest),
+                None => return Ok(StoredVersions { highest: Some(highest), ..stored }),
             }
         }
     }
@@ -175,7 +214,7 @@ impl Versions {
             }
             let announce = async |key: &LockKey| {
                 let version = self.highest_waiting(key)?;
-                self.announce(&router.service_caller(key.db), key, version).await.ok()
+                self.announce(&router.service_caller(key.db), key, version, None).await.ok()
             };
             // A failure is made up for by the next round, and a master that hangs must not hold up the keys of the others.
             let _ =

@@ -1,17 +1,27 @@
 //! Stores the highest version that has asked for a lock with `SUPERSEDE`. On a quorum a majority has it, so every other majority finds it.
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{Fence, LockKey};
 use lockgate_upstream::call::caller::LinkCaller;
 
 use crate::companion::KeyLayout;
-use crate::error::{BoxedResult, Result};
+use crate::error::{BoxedResult, Result, unexpected_reply};
 use crate::plain::call;
+use crate::reply::Reply;
 use crate::script::{self, ScriptArgs};
 use crate::scripted::runner::ScriptRunner;
 
 /// How long a version is kept after a call with it has last asked.
 const VERSION_LIFETIME_MS: u64 = 24 * 3600 * 1000;
+
+/// What is stored for one lock.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct StoredVersions {
+    /// The highest version that has asked.
+    pub highest: Option<u64>,
+    /// The version and the fence of the last grant that a call with a version has reported.
+    pub last_grant: Option<(u64, u64)>,
+}
 
 #[derive(Clone, Copy)]
 pub struct VersionStore<'a> {
@@ -20,14 +30,30 @@ pub struct VersionStore<'a> {
 }
 
 impl<'a> VersionStore<'a> {
-    /// Stores `version` unless a higher one is stored. Returns the version before. It is safe to repeat.
-    pub fn raise(self, caller: &'a LinkCaller, key: &'a LockKey, version: u64) -> BoxedResult<'a, Option<u64>> {
+    /// Stores `version`, and the fence that its call was `granted`, unless a higher one is stored. Returns what was stored before. It is
+    /// safe to repeat.
+    pub fn raise(
+        self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
+        version: u64,
+        granted: Option<Fence>,
+    ) -> BoxedResult<'a, StoredVersions> {
         Box::pin(async move {
-            let mut args = ScriptArgs::new(&[&self.layout.version_key(key), &key.name], &[]);
-            args.push_number(version).push_number(VERSION_LIFETIME_MS);
-            let raise =
-                async |master: &LinkCaller| self.runner.run(&script::VERSION, master, &args).await?.as_integer();
-            Ok(u64::try_from(highest_of_majority(caller, raise).await?).ok())
+            let fence = granted.map(|fence| fence.0.to_string()).unwrap_or_default();
+            let texts = [version.to_string(), VERSION_LIFETIME_MS.to_string(), fence];
+            let args = ScriptArgs::new(&[&self.layout.version_key(key), &key.name], &texts.each_ref().map(String::as_bytes));
+            let raise = async |master: &LinkCaller| -> Result<StoredVersions> {
+                let reply = self.runner.run(&script::VERSION, master, &args).await?;
+                let [highest, version, fence] = reply.as_array()? else { return Err(unexpected_reply()) };
+                let read = |number: &Reply| number.as_integer().map(|number| u64::try_from(number).ok());
+                Ok(StoredVersions { highest: read(highest)?, last_grant: read(version)?.zip(read(fence)?) })
+            };
+            let answers = ask_majority(caller, raise).await?;
+            Ok(StoredVersions {
+                highest: answers.iter().filter_map(|stored| stored.highest).max(),
+                last_grant: answers.iter().filter_map(|stored| stored.last_grant).max(),
+            })
         })
     }
 
@@ -43,28 +69,25 @@ impl<'a> VersionStore<'a> {
         Box::pin(async move {
             let name = self.layout.version_key(key);
             let delete = async |master: &LinkCaller| call(master, &[b"DEL", &name]).await?.as_integer();
-            highest_of_majority(caller, delete).await.map(drop)
+            ask_majority(caller, delete).await.map(drop)
         })
     }
 }
 
 /// Asks all masters of `caller`, and ends as soon as a majority has answered or cannot.
-async fn highest_of_majority(caller: &LinkCaller, ask: impl AsyncFn(&LinkCaller) -> Result<i64>) -> Result<i64> {
+async fn ask_majority<T>(caller: &LinkCaller, ask: impl AsyncFn(&LinkCaller) -> Result<T>) -> Result<Vec<T>> {
     let masters = caller.quorum_callers().unwrap_or(std::slice::from_ref(caller));
     let mut pending: FuturesUnordered<_> = masters.iter().map(|master| ask(master)).collect();
-    let mut missing = masters.len() / 2 + 1;
-    let mut highest = i64::MIN;
-    while missing > 0
+    let majority = masters.len() / 2 + 1;
+    let mut answers = Vec::new();
+    while answers.len() < majority
         && let Some(outcome) = pending.next().await
     {
         match outcome {
-            Ok(number) => {
-                highest = highest.max(number);
-                missing -= 1;
-            }
-            Err(error) if pending.len() < missing => return Err(error),
+            Ok(answer) => answers.push(answer),
+            Err(error) if answers.len() + pending.len() < majority => return Err(error),
             Err(_) => {}
         }
     }
-    Ok(highest)
+    Ok(answers)
 }

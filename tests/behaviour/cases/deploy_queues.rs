@@ -15,6 +15,7 @@ cases! {
     a_holder_an_equal_version_and_a_call_without_one_are_not_superseded,
     simultaneous_builds_deploy_only_the_newest,
     a_version_outlives_its_lock_until_that_is_forced,
+    a_grant_that_no_client_has_heard_of_does_not_follow_a_newer_build,
     a_waiter_asserts_a_version_that_redis_has_lost.alone(),
     a_superseded_wait_is_an_outcome_and_is_in_the_history,
     each_job_gets_another_free_lock_and_a_repeat_gets_its_own.also_on(MANAGED_SERVICES),
@@ -121,6 +122,21 @@ fn a_version_outlives_its_lock_until_that_is_forced(fixture: &Fixture) {
     assert_superseded(&bob.run("LOCK.ACQUIRE env bob SUPERSEDE 0"));
     assert_eq!(ann.run("LOCK.FORCE env"), Reply::Int(0));
     assert!(ann.run("LOCK.ACQUIRE env bob SUPERSEDE 0").int() > 0);
+}
+
+fn a_grant_that_no_client_has_heard_of_does_not_follow_a_newer_build(fixture: &Fixture) {
+    let [near, far] = fixture.nodes();
+    let mut ann = near.client();
+    let newer = ann.run("LOCK.ACQUIRE env ann SUPERSEDE 7").int();
+    ann.releases("env", "ann");
+    let rollback = ann.run("LOCK.ACQUIRE env rollback TTL 5000");
+    assert_eq!(far.client().run("LOCK.ACQUIRE env rollback TTL 5000 SUPERSEDE 5"), rollback);
+    ann.releases("env", "rollback");
+    // This is what a node leaves that crashes between a grant and its check.
+    let unchecked = format!("old\x1f{}\x1f1\x1f1\x1fcrashed:1\x1f", newer + 1);
+    fixture.direct_client().run_on_each(&format!("SET env {unchecked} PX 600000"));
+    assert_eq!(fixture.holder("env").unwrap(), "old");
+    assert_superseded(&far.client().run("LOCK.ACQUIRE env old SUPERSEDE 5"));
 }
 
 fn a_waiter_asserts_a_version_that_redis_has_lost(fixture: &Fixture) {

@@ -545,10 +545,7 @@ impl Waiter {
         };
         let Some(version) = version.filter(|_| observed == ObservedGrant::Protected) else { return Ok(observed) };
         let since = node.clock.now();
-        let highest = versions.announce_with_retries(service, key, version, request.deadline).await?;
-        if highest > version {
-            return Err(LockError::Superseded { key: key.clone(), version, highest });
-        }
+        versions.verify_grant(service, key, version, grant.fence, request.deadline).await?;
         let is_held = grants.restore_lease_since(since, (key, grant), self.lease_ms(), service).await;
         Ok(if is_held { ObservedGrant::Protected } else { ObservedGrant::Gone })
     }
