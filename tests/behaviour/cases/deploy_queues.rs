@@ -23,6 +23,7 @@ cases! {
     a_job_that_is_offered_two_locks_passes_one_on,
     simultaneous_calls_of_one_owner_get_one_lock,
     a_cancel_on_one_key_ends_the_whole_wait,
+    a_cancel_on_one_key_that_meets_the_grant_of_another_tells_the_truth,
     an_async_call_for_any_lock_has_one_outcome_with_its_key,
     a_wait_for_any_lock_is_counted_once.alone().on_one_node().with_config(ONE_OF_EACH),
     frozen_keys_are_passed_over,
@@ -250,6 +251,24 @@ fn a_cancel_on_one_key_ends_the_whole_wait(fixture: &Fixture) {
     ann.changes_waiter("LOCK.CANCEL b bob", 1);
     assert_eq!(newer.reply(), Reply::Nil);
     fixture.await_waiters("a", 1);
+}
+
+fn a_cancel_on_one_key_that_meets_the_grant_of_another_tells_the_truth(fixture: &Fixture) {
+    let node = fixture.node(0);
+    let mut ann = node.client();
+    for _ in 0..10 {
+        hold_both(&mut ann);
+        let mut job = wait_for_any(node, "bob");
+        ann.ask_lines(&["LOCK.RELEASE a ann", "LOCK.CANCEL b bob"]);
+        assert_eq!(ann.reply(), Reply::Int(1));
+        match (ann.reply(), job.reply()) {
+            (Reply::Int(1), reply) => assert_eq!(reply, Reply::Nil),
+            (_, grant) => job.releases(&key_of(&grant), "bob"),
+        }
+        fixture.await_free("a");
+        ann.releases("b", "ann");
+        fixture.await_free("b");
+    }
 }
 
 fn an_async_call_for_any_lock_has_one_outcome_with_its_key(fixture: &Fixture) {

@@ -11,6 +11,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
+use std::rc::Rc;
 use std::slice;
 use std::sync::Arc;
 
@@ -130,6 +131,8 @@ pub(super) struct AcquireAnyCall<'a> {
     deadline: Cell<Option<MonotonicTime>>,
     is_queued: Option<&'a Cell<bool>>,
     cancel_reason: Cell<&'static str>,
+    /// An alternative was dropped after `LOCK.CANCEL` had reported its end, so the call must not get a lock.
+    is_cancelled: Rc<Cell<bool>>,
 }
 
 impl<'a> AcquireAnyCall<'a> {
@@ -137,7 +140,7 @@ impl<'a> AcquireAnyCall<'a> {
         let wait_ms = first.acquirer.node.settings.cap_wait_ms(first.args.wait_ms);
         let deadline = Cell::new((wait_ms > 0).then(|| first.arrived_at.plus_ms(wait_ms)));
         let cancel_reason = Cell::new(AcquireResult::NotGranted.cancel_reason());
-        AcquireAnyCall { first, keys, requester, deadline, is_queued: None, cancel_reason }
+        AcquireAnyCall { first, keys, requester, deadline, is_queued: None, cancel_reason, is_cancelled: Rc::default() }
     }
 
     /// Makes the call set `is_queued` once it is in the queues of all its keys.
@@ -165,6 +168,10 @@ impl<'a> AcquireAnyCall<'a> {
             overdue_rounds += u32::from(!self.may_wait());
             match self.run_round().await? {
                 Round::Granted(choice) => return Ok(Some(*choice)),
+                _ if self.is_cancelled.get() => {
+                    self.give_up_positions();
+                    return Ok(None);
+                }
                 Round::Refused => return slot.and_then(|_| self.explain_refusal()).map(|()| None),
                 Round::Interrupted(error) if !self.may_wait() => return Err(error),
                 Round::Interrupted(_) => clock.sleep_ms(settings.retry_delay_ms(rounds), self.deadline.get()).await,
@@ -304,8 +311,10 @@ impl<'a> AcquireAnyCall<'a> {
             ..self.call_on(index).build_request()
         };
         let key = &self.keys[index];
+        let is_cancelled = self.is_cancelled.clone();
         Box::pin(async move {
-            let mut waiter = Waiter::enter(&acquirer.waiters, key, request, ctx, NO_CONNECTION);
+            let mut waiter =
+                Waiter::enter(&acquirer.waiters, key, request, ctx, NO_CONNECTION).reporting_unread_refusal(is_cancelled);
             let is_answered = waiter.run_until_idle(ctx).await;
             (index, waiter, is_answered)
         })
@@ -353,7 +362,8 @@ impl<'a> AcquireAnyCall<'a> {
             if !acquirer.grants.restore_lease_since(since, (key, grant), lease.lease_ms, &ctx.service_link).await {
                 return Ok(Round::Outdated);
             }
-            if !self.requester.is_connected() {
+            leave_others();
+            if self.is_cancelled.get() || !self.requester.is_connected() {
                 return Ok(Round::Refused);
             }
             waiter.set_undelivered_grant(None);

@@ -2,8 +2,10 @@
 //! leaves the queue, and a grant in flight passes to the next waiter.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::future::{poll_fn, ready};
 use std::ops::ControlFlow;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
@@ -163,7 +165,7 @@ pub struct Waiter {
     is_answered: bool,
     /// The lock value of a new grant that must be undone if the call is dropped before it reports it.
     undelivered_grant: Option<Arc<[u8]>>,
-
+    has_unread_refusal: Option<Rc<Cell<bool>>>,
     /// A held retry ends by itself within moments, so it is part of no deadlock, and each of them is not a new wait.
     is_delayed_retry: bool,
     state: WaitState,
@@ -197,6 +199,7 @@ impl Drop for Waiter {
                 &self.key,
                 self.request.call,
                 lease_ms,
+                self.has_unread_refusal.as_deref(),
                 waiters.node.clock.now(),
             ));
         }
@@ -228,6 +231,7 @@ impl Waiter {
             is_suspended: false,
             is_answered: false,
             undelivered_grant: None,
+            has_unread_refusal: None,
             is_delayed_retry: false,
         }
     }
@@ -283,6 +287,12 @@ impl Waiter {
         if quota.is_some() {
             self.state.limits.get_or_insert_default()._lock_quota = quota;
         }
+        self
+    }
+
+    /// Makes the call set `flag` if it is dropped after its queue has answered it with nil, and before it has read that answer.
+    pub fn reporting_unread_refusal(mut self, flag: Rc<Cell<bool>>) -> Self {
+        self.has_unread_refusal = Some(flag);
         self
     }
 

@@ -11,6 +11,7 @@ pub use inherited_positions::{InheritedQueuePositions, send_queue_positions};
 
 use std::collections::hash_map::Entry;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Waker;
@@ -381,13 +382,23 @@ impl WaitQueues {
         Some(*notification)
     }
 
-    /// Removes a call whose client disconnected, and undoes its undelivered grant.
-    pub fn remove_call(&self, key: &LockKey, call: CallId, lease_ms: u64, now: MonotonicTime) -> Option<QueueEffects> {
+    /// Removes a call whose client disconnected, and undoes its undelivered grant. Sets `is_refused` if the call had an unread nil.
+    pub fn remove_call(
+        &self,
+        key: &LockKey,
+        call: CallId,
+        lease_ms: u64,
+        is_refused: Option<&Cell<bool>>,
+        now: MonotonicTime,
+    ) -> Option<QueueEffects> {
         let mut shard = self.lock_and_upgrade(key);
         let notification = match shard.aborted_queue_answers.remove(&call) {
             Some(notification) => Some(notification),
             None => shard.entries.get_mut(key)?.mailboxes.remove(&call)?.notification.map(|boxed| *boxed),
         };
+        if let (Some(CallNotification::Answer(AcquireResult::NotGranted)), Some(is_refused)) = (&notification, is_refused) {
+            is_refused.set(true);
+        }
         match notification {
             // A `SET NX` is never undone, because its value does not identify the call.
             Some(CallNotification::Answer(AcquireResult::Granted { grant, is_new: true, .. })) if grant.fence.0 > 0 => {
@@ -680,7 +691,7 @@ mod tests {
         assert!(waits(1, "ann"), "ann is the first");
         assert!(!waits(2, "bob"), "ann waits already");
         for call in [1, 2] {
-            shards.remove_call(&key(), CallId(call), 0, NOW);
+            shards.remove_call(&key(), CallId(call), 0, None, NOW);
         }
         assert!(waits(3, "cat"), "the queue was empty");
     }
@@ -755,7 +766,7 @@ mod tests {
             Some(CallNotification::Answer(AcquireResult::ShuttingDown))
         ));
         // Leaving without reading the answer must not leak it.
-        shards.remove_call(&key(), CallId(2), 0, NOW);
+        shards.remove_call(&key(), CallId(2), 0, None, NOW);
         assert!(shards.poll_notification(&key(), CallId(2), Waker::noop()).is_none());
     }
 
@@ -767,7 +778,7 @@ mod tests {
         let outcome = AttemptOutcome::Granted { grant, registered: None };
         let event = Event::AttemptReply { call: CallId(1), sent: grant_input.to_sent_script(), outcome };
         shards.dispatch_event(&key(), event, None, NOW).expect("the queue exists");
-        let effects = shards.remove_call(&key(), CallId(1), 9000, NOW).expect("the call has a grant");
+        let effects = shards.remove_call(&key(), CallId(1), 9000, None, NOW).expect("the call has a grant");
         let hand_over = effects.hand_over.expect("the grant is undone");
         assert!(matches!(&hand_over.task, HandOverTask::Undo(value) if **value == *b"ann\x1f7"));
     }
