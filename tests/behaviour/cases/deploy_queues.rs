@@ -9,6 +9,7 @@ use crate::upstream::MANAGED_SERVICES;
 const FROZEN: &str = "FROZEN incident (frozen by default)";
 const AGING: &str = "promote_after = '1ms'\n";
 const ONE_OF_EACH: &str = "[acl.limits.default]\nmax_waiting = 1\nmax_locks = 4\n";
+const ONLY_LOW: &str = "[acl.limits.default]\nmax_priority = 'low'\n";
 
 cases! {
     only_the_newest_build_waits_and_deploys.also_on(MANAGED_SERVICES),
@@ -29,6 +30,7 @@ cases! {
     frozen_keys_are_passed_over,
     an_allowed_call_passes_the_waiters_that_a_freeze_holds_back.with_config(AGING),
     a_freeze_allows_every_kind_of_call_by_its_priority,
+    a_freeze_holds_back_every_call_of_a_user_whose_limit_is_below_its_level.alone().with_config(ONLY_LOW),
     bad_versions_keys_and_levels_get_clear_errors,
 }
 
@@ -373,6 +375,21 @@ fn a_freeze_allows_every_kind_of_call_by_its_priority(fixture: &Fixture) {
     freeze(fixture, "lock:f", "");
     assert_eq!(ann.run("LOCK.ACQUIRE lock:f cat PRIORITY critical"), Reply::Error(FROZEN.into()));
     assert_eq!([ann.run("LOCK.THAW lock:f"), ann.run("LOCK.THAW lock:*")], [Reply::Int(1), Reply::Int(1)]);
+}
+
+fn a_freeze_holds_back_every_call_of_a_user_whose_limit_is_below_its_level(fixture: &Fixture) {
+    let mut ann = fixture.client();
+    freeze(fixture, "lock:*", "ALLOW normal");
+    for line in [
+        "LOCK.ACQUIRE lock:a ann",
+        "LOCK.ACQUIREALL 2 lock:a lock:b ann",
+        "LOCK.ACQUIREALL 2 lock:a lock:b ann WAIT 20",
+        "LOCK.ACQUIREANY 2 lock:a lock:b ann",
+        "SET lock:a token NX PX 60000",
+    ] {
+        assert_eq!(ann.run(line), Reply::Error(FROZEN.into()), "{line}");
+    }
+    assert_eq!(ann.run("LOCK.THAW lock:*"), Reply::Int(1));
 }
 
 fn bad_versions_keys_and_levels_get_clear_errors(fixture: &Fixture) {

@@ -62,12 +62,14 @@ enum Confirmed {
 pub async fn acquire_all(
     acquirer: &Arc<Acquirer>,
     ctx: &RequestContext,
-    args: AcquireAllArgs,
+    mut args: AcquireAllArgs,
     requester: &dyn Requester,
 ) -> CallResult {
     let Acquirer { node, stream, .. } = &**acquirer;
     let Node { clock, settings, .. } = &**node;
     let keys: &[LockKey] = &Vec::from_iter(args.keys.iter().map(|key| LockKey::from_shared_name(ctx.db, key.clone())));
+    let priority_max = settings.user_limits.quota_of(&ctx.user).priority_max;
+    args.priority = args.priority.or(priority_max.filter(|max| *max < PriorityLevel::default()));
     // All keys get the same lease: the shortest that their rules allow.
     let leases = keys.iter().map(|key| settings.lease_ms_for_key(key, &ctx.user, args.ttl_ms));
     let lease_ms = leases.min().unwrap_or_else(|| settings.lease_ms_for_rule(None, args.ttl_ms));
