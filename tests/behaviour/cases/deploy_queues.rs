@@ -300,6 +300,12 @@ fn a_wait_for_any_lock_is_counted_once(fixture: &Fixture) {
     hold_both(&mut ann);
     let mut bob = wait_for_any(fixture.node(0), "bob");
     assert_eq!(ann.run("LOCK.STATS").field("queue_depth"), Reply::Int(1));
+    let charged_families = eventually("the wait is in the profile", || {
+        let profile = ann.run("LOCK.PROFILE");
+        let waits_ms = Vec::from_iter(profile.items().iter().map(|family| family.field("wait_total_ms").int()));
+        waits_ms.iter().any(|ms| *ms > 100).then(|| waits_ms.iter().filter(|ms| **ms > 0).count())
+    });
+    assert_eq!(charged_families, 1);
     assert!(ann.run("LOCK.ACQUIREANY 2 a b cat WAIT 600000").is_error("LIMIT"));
     ann.releases("b", "ann");
     assert_eq!(key_of(&bob.reply()), "b");

@@ -76,7 +76,7 @@ impl ProfileQuery<'_> {
         for (key, _) in self.wait_queues.queue_lengths(usize::MAX).into_iter().filter(|(key, _)| key.db == db) {
             let is_new = |owner: &[u8]| known_owners.get(&key).is_none_or(|known| !known.contains(owner));
             let queued_ms = self.wait_queues.read_queue(&key, |queue| {
-                queue.counted_waits(now).filter(|(owner, _)| is_new(owner)).map(|(_, ms)| ms).sum::<u64>()
+                queue.charged_waits(now).filter(|(owner, _)| is_new(owner)).map(|(_, ms)| ms).sum::<u64>()
             });
             queued_ms.filter(|ms| *ms > 0).inspect(|ms| *open_waits_ms.entry(key.clone()).or_default() += ms);
         }

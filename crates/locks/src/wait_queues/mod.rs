@@ -505,11 +505,8 @@ impl WaitQueues {
         let mut count = 0;
         let mut longest_ms = 0;
         self.for_each_queue(&mut |_, queue| {
-            let mut waits_ms = queue.counted_waits_ms(now);
-            if let Some(first_ms) = waits_ms.next() {
-                longest_ms = longest_ms.max(first_ms);
-                count += (1 + waits_ms.count() - queue.further_alternative_count()) as u64;
-            }
+            longest_ms = longest_ms.max(queue.counted_waits_ms(now).next().unwrap_or(0));
+            count += queue.charged_waits(now).count() as u64;
         });
         (count, longest_ms)
     }

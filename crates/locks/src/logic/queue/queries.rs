@@ -58,20 +58,18 @@ impl WaitQueue {
 
     /// How long each waiter that is no standby has waited, in ms, best first.
     pub fn counted_waits_ms(&self, now: MonotonicTime) -> impl Iterator<Item = u64> {
-        self.counted_waits(now).map(|(_, waited_ms)| waited_ms)
+        self.counted_calls().map(move |call| now.micros_since(call.requested_at) / 1000)
     }
 
-    /// The same, each after its owner.
-    pub fn counted_waits(&self, now: MonotonicTime) -> impl Iterator<Item = (&[u8], u64)> {
+    /// The same, each after its owner, and without the waits that belong to a `LOCK.ACQUIREANY` that another queue counts.
+    pub fn charged_waits(&self, now: MonotonicTime) -> impl Iterator<Item = (&[u8], u64)> {
+        let charged = self.counted_calls().filter(|call| call.request.alternative != Some(Alternative::Further));
+        charged.map(move |call| (call.request.value_spec.display_owner(), now.micros_since(call.requested_at) / 1000))
+    }
+
+    fn counted_calls(&self) -> impl Iterator<Item = &AcquireState> {
         let calls = (0..).map_while(|before| self.ranked_waiters.nth(before)).map(|(_, id)| &self.calls[id]);
-        let counted = calls.filter(|call| !call.request.is_standby);
-        counted.map(move |call| (call.request.value_spec.display_owner(), now.micros_since(call.requested_at) / 1000))
-    }
-
-    /// How many of those waits belong to a `LOCK.ACQUIREANY` that another queue counts.
-    pub fn further_alternative_count(&self) -> usize {
-        let waiters = self.calls.iter().filter(|call| call.queued_state().is_some() && !call.request.is_standby);
-        waiters.filter(|call| call.request.alternative == Some(Alternative::Further)).count()
+        calls.filter(|call| !call.request.is_standby)
     }
 
     /// The highest version among the calls that have not ended.
