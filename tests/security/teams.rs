@@ -205,6 +205,22 @@ fn no_command_and_no_route_shows_a_redis_user_another_teams_locks() {
 }
 
 #[test]
+fn a_deadlock_names_its_locks_only_to_a_victim_who_may_read_them_all() {
+    for teams in [true, false].map(Teams::start) {
+        for (other, is_shown) in [("billing:1", false), ("orders:other", true)] {
+            let own = format!("orders:{is_shown}");
+            let mut victim = teams.login(0, "orders");
+            teams.login(0, "root").run(&format!("LOCK.ACQUIREALL 1 {other} ann-{is_shown} TTL 600000"));
+            victim.run(&format!("LOCK.ACQUIRE {own} bob-{is_shown} TTL 600000")).int();
+            let _waiter = teams.enqueue(1, other, &format!("bob-{is_shown}"));
+            let error = victim.run(&format!("LOCK.ACQUIRE {own} ann-{is_shown} WAIT 600000 PRIORITY low"));
+            assert!(error.is_error("DEADLOCK"), "{error:?}");
+            assert_eq!(format!("{error:?}").contains(other), is_shown, "{error:?}");
+        }
+    }
+}
+
+#[test]
 fn a_slow_upstream_does_not_excuse_the_check_of_a_password() {
     let teams = Teams::start(false);
     assert_eq!(teams.ask("orders", "GET", "/api/locks").status, 200);

@@ -405,8 +405,8 @@ impl SetNxCall<'_> {
             }
             // Shutdown also gives nil, because a lock library then retries, and reaches another node.
             AcquireResult::NotGranted | AcquireResult::Replaced | AcquireResult::ShuttingDown => Ok(false),
-            AcquireResult::Superseded { .. } | AcquireResult::LookAgain => {
-                unreachable!("a SET NX has no version and no alternative")
+            AcquireResult::Superseded { .. } | AcquireResult::LookAgain | AcquireResult::Deadlock(_) => {
+                unreachable!("a SET NX has no version and no alternative, and gets nil in a deadlock")
             }
             AcquireResult::QueueFull { waiting } => Err(LockError::QueueFull { key: key.clone(), waiting }),
             // The plain command may still work if the client may not run the script or access the companion keys, or if the upstream has no

@@ -287,6 +287,7 @@ impl AcquireCall<'_> {
             // Without a shutdown, `ShuttingDown` means that a mode change disabled waiting. The client gets nil, as for a timeout.
             AcquireResult::NotGranted | AcquireResult::Replaced | AcquireResult::ShuttingDown => Ok(LockReply::Nil),
             AcquireResult::QueueFull { waiting } => Err(LockError::QueueFull { key: key.clone(), waiting }),
+            AcquireResult::Deadlock(cycle) => Err(LockError::Deadlock(cycle.description.clone())),
             AcquireResult::Failed(line) => Err(LockError::Relayed(line.to_string())),
             AcquireResult::NotSent(why) | AcquireResult::Unavailable(why) => {
                 Err(LockError::unavailable(why, CommandOutcome::NotGranted))

@@ -32,7 +32,7 @@ use super::unreported::GrantOrigin;
 use super::wait_state::{CallLimits, SuspendedWaiter, WaitState};
 use crate::confirmation::{LeaseConfirmation, UNCONFIRMED_RETRY_INTERVAL_MS};
 use crate::context::RequestContext;
-use crate::deadlock::DeadlockDetector;
+use crate::deadlock::{DeadlockDetector, disclose};
 use crate::events::{self, EventStream, WaitingClient};
 use crate::holds::{Holds, KeepaliveRegistry, LeaseOutcome};
 use crate::logic::queue::{AcquireRequest, AcquireResult, Event, GrantInput, Principal};
@@ -484,7 +484,7 @@ impl Waiter {
             self.is_answered = true;
             self.state.wait_graph_entry = None;
             let AcquireResult::Granted { grant, is_new, is_observed, replaced_value, .. } = &answer else {
-                return self.conclude_refusal(answer, unconfirmed);
+                return self.conclude_refusal(wait.ctx, answer, unconfirmed).await;
             };
             let waiters = &self.waiters;
             let key = &self.key;
@@ -561,7 +561,15 @@ impl Waiter {
     }
 
     /// `unconfirmed` is the error of an earlier grant that was undone.
-    fn conclude_refusal(&mut self, answer: AcquireResult, unconfirmed: Option<Box<LockError>>) -> WaitResult {
+    async fn conclude_refusal(
+        &mut self,
+        ctx: &RequestContext,
+        answer: AcquireResult,
+        unconfirmed: Option<Box<LockError>>,
+    ) -> WaitResult {
+        if let AcquireResult::Deadlock(cycle) = answer {
+            return Ok(Some(AcquireResult::Deadlock(Box::pin(disclose(&self.waiters.node.store, ctx, cycle)).await)));
+        }
         if matches!(answer, AcquireResult::Superseded { .. }) {
             self.end_promotion();
         }

@@ -19,7 +19,6 @@ use lockgate_core::locks::wait::{HeldBy, Hold, LockWait, WaitReport};
 use lockgate_core::mode::{HOLDERS_MAX, LockMode};
 use lockgate_core::value::mode_of;
 use lockgate_node::Node;
-use lockgate_node::error::LockError;
 use lockgate_node::peers::response::{BlockingWaits, count_holds_that_fit};
 use lockgate_node::peers::{RPC_TIMEOUT, query};
 use lockgate_store::HoldSelection;
@@ -270,7 +269,7 @@ impl DeadlockSearch<'_> {
             self.node.rpc.query_nodes(RPC_TIMEOUT, vec![victim.id.node.clone()], request).await;
             return None;
         }
-        let event = Event::Abort { call, error: LockError::Deadlock(cycle.describe(&victim.id)).to_string().into() };
+        let event = Event::Abort { call, cycle: Arc::new(cycle.to_aborted(&victim.id)) };
         let effects = self.wait_queues.dispatch_event(&victim.key, event, None, self.node.clock.now())?;
         let has_ended = effects.answered_count > 0;
         if has_ended {

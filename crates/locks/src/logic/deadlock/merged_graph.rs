@@ -7,6 +7,8 @@ use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{DependencyKind, HeldBy, Hold, LockWait, WaitEdge, WaitId, WaitReport};
 use lockgate_core::text::escape;
 
+use crate::logic::queue::AbortedCycle;
+
 use super::victim::{VictimCandidate, choose_victim};
 
 /// Names in a cycle's description are truncated to this many bytes.
@@ -178,6 +180,13 @@ impl DeadlockCycle {
     /// that blocks it keeps a lock from being released.
     pub fn describe(&self, first: &WaitId) -> String {
         self.describe_with(first, |_, owner| owner.to_vec())
+    }
+
+    pub fn to_aborted(&self, victim: &WaitId) -> AbortedCycle {
+        let at = self.edges.iter().position(|step| step.wait.id == *victim).unwrap_or(0);
+        let listed = self.edges[at..].iter().chain(&self.edges[..at]).take(MAX_LISTED_CYCLE_WAITS);
+        let key_names = listed.map(|step| step.wait.key.lock_name().into()).collect();
+        AbortedCycle { description: self.describe(victim), key_names }
     }
 
     /// Like [`Self::describe`], with the name that `name_of` gives to each owner on a key.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{CallId, MonotonicTime, OwnerId};
 
-use super::event::{AcquireResult, Action, Principal};
+use super::event::{AbortedCycle, AcquireResult, Action, Principal};
 use super::state::{AcquireStage, AcquireState, ReservedQueuePositions, WaitState};
 use super::wait_queue::WaitQueue;
 
@@ -71,14 +71,14 @@ impl WaitQueue {
 
     /// Aborts a deadlock victim, unless it is about to get the lock. A `SET NX` gets nil instead of the error, and may keep its queue
     /// position, because a position blocks no client.
-    pub(super) fn on_deadlock_abort(&mut self, id: CallId, error: Arc<str>, now: MonotonicTime) {
+    pub(super) fn on_deadlock_abort(&mut self, id: CallId, cycle: Arc<AbortedCycle>, now: MonotonicTime) {
         if !self.is_waiting(id) {
             return;
         }
         if self.calls[id].is_set_nx() {
             self.end_wait(id, now);
         } else {
-            self.reject(id, AcquireResult::Failed(error), now);
+            self.reject(id, AcquireResult::Deadlock(cycle), now);
         }
     }
 

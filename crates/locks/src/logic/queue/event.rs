@@ -39,6 +39,14 @@ pub enum Alternative {
     Further,
 }
 
+/// What the error of a deadlock's victim may say.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct AbortedCycle {
+    pub description: String,
+    /// The names of the keys that the description has.
+    pub key_names: Vec<Arc<[u8]>>,
+}
+
 /// One `LOCK.ACQUIRE` or `SET NX` request.
 #[derive(Debug, Clone)]
 pub struct AcquireRequest {
@@ -205,8 +213,8 @@ pub enum Event {
     Disconnect(CallId),
     /// The call's deadline has passed, or the call must stop blocking later commands. A polling client keeps its queue position.
     Timeout(CallId),
-    /// The call is the victim of a deadlock. A `SET NX` gets nil instead of `error`.
-    Abort { call: CallId, error: Arc<str> },
+    /// The call is the victim of a deadlock. A `SET NX` gets nil instead of the error.
+    Abort { call: CallId, cycle: Arc<AbortedCycle> },
     /// A client cancels this owner's wait.
     Cancel(Arc<[u8]>),
     /// A call with this version has asked for the lock, which ends the waits of lower versions.
@@ -295,6 +303,8 @@ pub enum AcquireResult {
     Superseded { highest: u64 },
     /// An [`Alternative`] has met a hold of its owner, or has lost its grant. It keeps its position for a new request.
     LookAgain,
+    /// The call is the victim of this deadlock.
+    Deadlock(Arc<AbortedCycle>),
     /// The upstream's error line.
     Failed(Arc<str>),
     /// The upstream was not reached, so no script of the call has run.

@@ -17,7 +17,7 @@ mod tests;
 mod wait_queue;
 
 pub use event::{
-    AcquireRequest, AcquireResult, Action, Alternative, AttemptOutcome, Event, GrantInput, HandOverOutcome,
+    AbortedCycle, AcquireRequest, AcquireResult, Action, Alternative, AttemptOutcome, Event, GrantInput, HandOverOutcome,
     ObservedLock, Principal, ReleaseScriptOutcome, SentScript,
 };
 pub use fast_path::FastPathCall;

@@ -96,6 +96,7 @@ impl Scenario {
                 AcquireResult::QueueFull { waiting } => format!("{} gets queue full at {waiting}", name(&call)),
                 AcquireResult::Superseded { highest } => format!("{} is superseded by {highest}", name(&call)),
                 AcquireResult::LookAgain => format!("{} looks again", name(&call)),
+                AcquireResult::Deadlock(_) => format!("{} fails: DEADLOCK", name(&call)),
                 AcquireResult::Failed(error) => format!("{} fails: {error}", name(&call)),
                 AcquireResult::NotSent(_) | AcquireResult::Unavailable(_) => {
                     format!("{} gets unavailable error", name(&call))
@@ -561,7 +562,7 @@ fn a_cancelled_call_gets_nil_and_loses_its_position() {
 #[test]
 fn a_deadlock_victim_gets_an_error_and_a_set_nx_victim_gets_nil() {
     let abort_event =
-        |scenario: &Scenario, name: &str| Event::Abort { call: scenario.id(name), error: "DEADLOCK".into() };
+        |scenario: &Scenario, name: &str| Event::Abort { call: scenario.id(name), cycle: Arc::default() };
     let mut scenario = Scenario::new();
     scenario.start_acquire("ann", PriorityLevel::Normal, true);
     assert_eq!(scenario.step(abort_event(&scenario, "ann")), [""; 0], "ann is not queued yet");
@@ -587,7 +588,7 @@ fn a_call_that_is_being_confirmed_is_not_aborted() {
     let observed_lock = Some(claim_for(&scenario, "ann"));
     scenario.step(Event::Observed { observed_lock, registered: None });
     scenario.advance_ms(0);
-    let abort_event = Event::Abort { call: scenario.id("ann"), error: "DEADLOCK".into() };
+    let abort_event = Event::Abort { call: scenario.id("ann"), cycle: Arc::default() };
     assert_eq!(scenario.step(abort_event), [""; 0]);
     let outcome = HandOverOutcome::Confirmed { grant: scenario.next_grant(), registered: None };
     assert_eq!(scenario.complete_job(outcome), ["ann has 101"]);
@@ -595,7 +596,7 @@ fn a_call_that_is_being_confirmed_is_not_aborted() {
     let mut scenario = Scenario::new();
     scenario.start_set_nx("p", false, 500);
     scenario.refuse_attempt("p");
-    let abort_event = Event::Abort { call: scenario.id("p"), error: "DEADLOCK".into() };
+    let abort_event = Event::Abort { call: scenario.id("p"), cycle: Arc::default() };
     assert_eq!(scenario.step(abort_event), [""; 0]);
     assert_eq!(scenario.queue.waiter_count(), 1);
 }
@@ -1392,7 +1393,7 @@ fn a_poller_that_is_a_deadlock_victim_keeps_its_position() {
     let mut scenario = Scenario::new();
     scenario.start_set_nx("x", true, 500);
     scenario.refuse_attempt("x");
-    assert_eq!(scenario.step(Event::Abort { call: scenario.id("x"), error: "DEADLOCK".into() }), ["x gets nil"]);
+    assert_eq!(scenario.step(Event::Abort { call: scenario.id("x"), cycle: Arc::default() }), ["x gets nil"]);
     assert_eq!(scenario.queue.position(b"x"), Some(1));
 }
 

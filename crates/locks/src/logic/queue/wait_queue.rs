@@ -70,7 +70,7 @@ impl WaitQueue {
             Event::AttemptReply { call, sent, outcome } => self.on_attempt_reply(call, sent, outcome, now),
             Event::Disconnect(call) => self.on_disconnect(call, now),
             Event::Timeout(call) => self.on_timeout(call, now),
-            Event::Abort { call, error } => self.on_deadlock_abort(call, error, now),
+            Event::Abort { call, cycle } => self.on_deadlock_abort(call, cycle, now),
             Event::Cancel(owner) => self.on_cancel(&owner, now),
             Event::Superseded(highest) => self.on_superseded(highest, now),
             Event::GiveUpPosition(owner) => self.reserved_positions.remove(&Principal::Owner(owner)),
