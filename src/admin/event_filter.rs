@@ -1,24 +1,17 @@
 //! Leaves in a user's stream only the events that `LOCK.HISTORY` and `LOCK.NODES` would show it.
 
-use std::rc::Rc;
-use std::time::Duration;
-
 use serde_json::Value;
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval};
 
 use super::caller::Caller;
 use super::response::ApiResult;
 use super::state::{AdminState, SharedState};
 use lockgate_core::domain::LockKey;
-use lockgate_proxy::session::{AdminSession, AdminUser};
-use lockgate_proxy::worker::Worker;
+use lockgate_proxy::session::AdminSession;
 use lockgate_telemetry::events::bytes_from_json;
 
 /// So many events share one check of their keys.
 const EVENTS_CHECKED_AT_ONCE: usize = 256;
-/// A stream outlives a password that was changed by at most this long.
-const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The stream ends if the user's rights cannot be checked, or if its password is no longer right.
 pub(super) fn filter_for_caller(
@@ -31,24 +24,11 @@ pub(super) fn filter_for_caller(
     tokio::spawn(async move {
         tokio::select! {
             () = visible_tx.closed() => {}
-            () = wait_for_revocation(&admin, user) => {}
+            _ = admin.wait_for_failed_check(&user) => {}
             _ = forward_visible(&admin, &caller, events, &visible_tx) => {}
         }
     });
     visible_rx
-}
-
-async fn wait_for_revocation(admin: &AdminState, user: AdminUser) {
-    let mut checks = interval(PASSWORD_CHECK_INTERVAL);
-    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        checks.tick().await;
-        let user = user.clone();
-        let check = async move |worker: Rc<Worker>| user.verify(worker).await;
-        if !matches!(admin.run_on_worker(check).await, Ok(Ok(()))) {
-            return;
-        }
-    }
 }
 
 async fn forward_visible(

@@ -17,7 +17,7 @@ use super::terraform::store::StateStore;
 use lockgate_core::domain::{Db, FastMap, FastSet, LockKey};
 use lockgate_engine::LockReply;
 use lockgate_proxy::ProxyHandle;
-use lockgate_proxy::session::{AdminSession, run_as_service};
+use lockgate_proxy::session::{AdminSession, AdminUser, run_as_service};
 use lockgate_proxy::worker::Worker;
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_resp::protocol::unavailable;
@@ -26,6 +26,8 @@ use lockgate_upstream::router::Router;
 
 /// For how long reads rely on the Redis port having been open. Each check costs the upstream a connection, and a dashboard reads often.
 const OPEN_PORT_MAX_AGE: Duration = Duration::from_secs(1);
+/// A stream or a waiting call outlives its user's password by at most this long.
+const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) type AdminThreadTask = Box<dyn FnOnce(Rc<Worker>) -> BoxedTask<'static> + Send>;
 
@@ -50,7 +52,12 @@ impl AdminState {
             LockReply::Error(line) => Err(line),
             reply => Ok(lock_reply_to_json(&reply)),
         };
-        if let Some(reply) = self.ask_as_user(&caller, db, run).await? {
+        let reply = tokio::select! {
+            biased;
+            reply = self.ask_as_user(&caller, db, run) => reply?,
+            error = self.wait_for_revocation(&caller) => return Err(error),
+        };
+        if let Some(reply) = reply {
             return Ok(reply);
         }
         let mut command = LockCommand::parse(args).map_err(|error| lock_error_to_http(&error.to_string()))?;
@@ -63,6 +70,30 @@ impl AdminState {
         match self.run_on_worker(run).await? {
             LockReply::Error(line) => Err(lock_error_to_http(&line)),
             reply => Ok(lock_reply_to_json(&reply)),
+        }
+    }
+
+    /// Ends once the caller's password is known to be wrong. An outage ends no wait, as on the Redis port.
+    async fn wait_for_revocation(&self, caller: &Caller) -> ApiError {
+        let Some(user) = &caller.user else { return std::future::pending().await };
+        loop {
+            let error = self.wait_for_failed_check(user).await;
+            if error.status() == StatusCode::UNAUTHORIZED {
+                return error;
+            }
+        }
+    }
+
+    /// Ends once the password of `user` is wrong or cannot be checked.
+    pub async fn wait_for_failed_check(&self, user: &AdminUser) -> ApiError {
+        loop {
+            tokio::time::sleep(PASSWORD_CHECK_INTERVAL).await;
+            let user = user.clone();
+            match self.run_on_worker(async move |worker: Rc<Worker>| user.verify(worker).await).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => return error.into(),
+                Err(error) => return error,
+            }
         }
     }
 

@@ -327,6 +327,23 @@ fn a_users_stream_has_only_its_events_and_ends_with_its_password() {
 }
 
 #[test]
+fn a_waiting_request_ends_with_its_user() {
+    for teams in [true, false].map(Teams::start) {
+        let mut root = teams.login(0, "root");
+        root.run("LOCK.ACQUIRE orders:1 ann TTL 600000").int();
+        let credential = basic("orders", "orders");
+        let path = "/api/terraform/orders:1?wait=10m";
+        let response = teams.admin.open("LOCK", path, &[("authorization", &credential)], r#"{"ID":"bob"}"#);
+        eventually("it waits", || (root.run("LOCK.QUEUE orders:1").items().len() == 1).then_some(()));
+        assert_eq!(root.run("ACL DELUSER orders"), Reply::Int(1));
+        let status = response.lines().next().unwrap().unwrap();
+        assert!(status.contains("401"), "{status}");
+        eventually("it has left", || root.run("LOCK.QUEUE orders:1").items().is_empty().then_some(()));
+        assert_eq!(teams.ask("app", "GET", "/api/history?match=orders:*&since=soon").status, 400);
+    }
+}
+
+#[test]
 fn a_redis_user_stays_signed_in_during_an_outage_and_nobody_else_gets_in() {
     let mut teams = Teams::start(false);
     assert_eq!(teams.ask("orders", "GET", "/api/stats").status, 200);

@@ -114,12 +114,12 @@ impl AdminSession {
 
     /// Makes the checks that precede the `LOCK.*` command `argv`, and records a denial.
     pub async fn authorize(&self, argv: &[&[u8]]) -> Result<LockRequest, String> {
+        let request = LockRequest::parse(argv).map_err(|error| error.to_string())?;
         let command = encoded(argv);
         if let Some(refusal) = self.find_refusal(&command) {
             self.auth.log_denial(&refusal, false, &command);
             return Err(String::from_utf8_lossy(&refusal.error_text).into_owned());
         }
-        let request = LockRequest::parse(argv).map_err(|error| error.to_string())?;
         check_lock_permission(&self.auth, argv[0], &request, |reason| reason).await.map_err(SerialError::into_text)?;
         Ok(request)
     }
