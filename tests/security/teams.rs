@@ -239,6 +239,8 @@ fn a_default_user_with_key_restrictions_does_not_open_the_admin_port() {
     assert_eq!(admin.ask("GET", "/api/graph").status, 200);
     server.wire().run("ACL SETUSER default resetkeys ~public:* ~lockgate:*");
     eventually("a credential is needed", || (admin.ask("GET", "/api/graph").status == 401).then_some(()));
+    server.wire().run("CLIENT PAUSE 2500");
+    assert_eq!(admin.ask("GET", "/api/graph").status, 401, "a slow upstream does not open it either");
 }
 
 #[test]

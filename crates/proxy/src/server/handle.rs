@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::clients::AdminClientRegistration;
 use crate::shared::SharedState;
-use crate::wire::encoded;
+use crate::wire::{encoded, is_error};
 use crate::worker::Worker;
 use lockgate_core::domain::{Db, Resp};
 use lockgate_engine::LockService;
@@ -55,13 +55,18 @@ impl ProxyHandle {
         let key = LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 };
         if shared.topology.endpoint().password.is_none() {
             // Lockgate is an anonymous client itself, so it gets nothing from an upstream that it has yet to reach.
-            if is_login_required != Some(false) || !has_answered {
-                return is_login_required != Some(true);
+            if is_login_required != Some(false) {
+                return is_login_required.is_none();
             }
             // A node also knows the locks of the users whose keys the default user may not read.
-            let request = router.clone().call(key, encoded(&[b"GET", ANY_KEY.as_bytes()]));
-            let reply = tokio::time::timeout(ACCESS_CHECK_TIMEOUT, request).await;
-            return !matches!(reply, Ok(Ok(reply)) if reply.starts_with(b"-NOPERM"));
+            let probe = async {
+                let request = router.clone().call(key, encoded(&[b"GET", ANY_KEY.as_bytes()]));
+                let reply = tokio::time::timeout(ACCESS_CHECK_TIMEOUT, request).await.ok()?.ok()?;
+                // An error such as `-BUSY` says nothing about the user.
+                (reply.starts_with(b"-NOPERM") || !is_error(&reply)).then(|| !is_error(&reply))
+            };
+            let reads_all = shared.login_requirement.note_default_access(if has_answered { probe.await } else { None });
+            return reads_all.unwrap_or_else(|| !shared.auth_throttle.has_accepted_any());
         }
         if is_login_required != Some(false) {
             return false;

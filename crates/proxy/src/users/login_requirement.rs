@@ -11,6 +11,7 @@ use lockgate_upstream::router::Router;
 #[derive(Default)]
 pub struct LoginRequirement {
     is_required: Mutex<Option<bool>>,
+    does_default_read_all: Mutex<Option<bool>>,
 }
 
 impl LoginRequirement {
@@ -20,6 +21,13 @@ impl LoginRequirement {
             AnonymousAccess::Confirmed(is_allowed) => Some(*self.is_required.lock().insert(!is_allowed)),
             AnonymousAccess::Assumed(_) | AnonymousAccess::Rejected(_) => self.latest(),
         }
+    }
+
+    /// Takes the upstream's `answer`, if it gave one, to whether its default user may read all keys. Returns the latest answer.
+    pub fn note_default_access(&self, answer: Option<bool>) -> Option<bool> {
+        let mut latest = self.does_default_read_all.lock();
+        *latest = answer.or(*latest);
+        *latest
     }
 
     /// Whether the upstream required a login when it last answered; `None` if it never has.

@@ -78,6 +78,11 @@ impl AuthThrottle {
             && self.valid_credentials.lock().contains(&self.credentials_hasher.hash_one(credentials))
     }
 
+    /// Whether any client has logged in.
+    pub fn has_accepted_any(&self) -> bool {
+        !self.valid_credentials.lock().is_empty()
+    }
+
     /// Reserves the next time at which `address` may try a password, and returns how long the client must wait until then.
     pub fn schedule_auth_attempt(
         &self,
