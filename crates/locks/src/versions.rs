@@ -96,7 +96,8 @@ impl Versions {
             return true;
         }
         let id = HoldId::from_value(&held.value).0;
-        let lock = LockReading { key, hold: id, left_ms: OrEmpty(held.left_ms), is_unique: true, node: hold.node.to_vec() };
+        let lock =
+            LockReading { key, hold: id, left_ms: OrEmpty(held.left_ms), is_unique: true, node: hold.node.to_vec() };
         let responses = self.node.rpc.query_all(query::FindHolders { locks: vec![lock] }).await;
         responses.values().flatten().any(|lock| lock.holder.0.is_some())
     }

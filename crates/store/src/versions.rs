@@ -42,7 +42,8 @@ impl<'a> VersionStore<'a> {
         Box::pin(async move {
             let fence = granted.map(|fence| fence.0.to_string()).unwrap_or_default();
             let texts = [version.to_string(), VERSION_LIFETIME_MS.to_string(), fence];
-            let args = ScriptArgs::new(&[&self.layout.version_key(key), &key.name], &texts.each_ref().map(String::as_bytes));
+            let args =
+                ScriptArgs::new(&[&self.layout.version_key(key), &key.name], &texts.each_ref().map(String::as_bytes));
             let raise = async |master: &LinkCaller| -> Result<StoredVersions> {
                 let reply = self.runner.run(&script::VERSION, master, &args).await?;
                 let [highest, version, fence] = reply.as_array()? else { return Err(unexpected_reply()) };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use redis::Value;
 
-use super::rivals::{Invocation, Rival, Turn};
+use super::rivals::{Invocation, Rival, Turns};
 use super::steps::{lease_words, read_number, to_args, warn_of_short_lease};
 use crate::cli::args::LockRequest;
 use crate::cli::client::outage::is_timeout_or_disconnect;
@@ -136,7 +136,7 @@ impl Acquisition<'_> {
         let unanswered_before = self.invocation.unanswered_count;
         let answer = self.request_unless_taken(connection, &turns);
         if !answer.as_ref().is_err_and(is_timeout_or_disconnect) {
-            self.invocation.end_turns(&mut connection.client, turns);
+            self.invocation.end_turns(&mut connection.client, &turns);
         }
         let answer = answer.and_then(|answer| answer.map_or_else(|| self.await_outcome(&mut connection.client), Ok));
         if !answer.as_ref().is_err_and(|error| is_timeout_or_disconnect(error) || error.to_string().contains(" may ")) {
@@ -149,7 +149,7 @@ impl Acquisition<'_> {
     fn request_unless_taken(
         &mut self,
         Connection { client, may_poll }: &mut Connection,
-        turns: &[Turn],
+        turns: &Turns,
     ) -> io::Result<Option<Answer>> {
         let wait = match self.invocation.find_rival(client)? {
             Rival::Holds => return Ok(Some(Answer::Taken("holds"))),
@@ -167,7 +167,7 @@ impl Acquisition<'_> {
                 wait
             }
         };
-        if !turns.iter().all(Turn::has_time_left) {
+        if !turns.have_time_left() {
             return Err(io::Error::other(
                 "UNAVAILABLE looking for other invocations under this owner has taken too long; name fewer locks, or use a nearer node",
             ));
@@ -178,6 +178,8 @@ impl Acquisition<'_> {
         self.invocation.unanswered_count += 1;
         match client.call_until(&to_args(&words), Instant::now() + blocking_time + REPLY_TIMEOUT)? {
             Value::Nil => Ok(Some(Answer::Busy(None))),
+            // The node may have taken the request for a repeat of a later invocation's, so its reply counts as lost.
+            _ if blocking_time.is_zero() && turns.may_have_expired() => Err(io::ErrorKind::TimedOut.into()),
             Value::Int(0) => Ok(None),
             reply => match self.read_grant(&reply) {
                 Some(grant) => Ok(Some(grant)),

@@ -6,8 +6,8 @@
 //! its own hold by the name of its connections.
 //!
 //! That name dies with the node that has granted the lock, which is when a reply gets lost. So an invocation that has found no rival also
-//! leaves its name in a second key, the *signature*, until it has its answer. A hold without a name is its own only if that key still has
-//! its name: any invocation that has asked since has replaced it.
+//! leaves its name in a second key, the *signature*, until it has its answer. After a lost or late reply, a hold is its own only if that key
+//! still has its name: any invocation that has asked since has replaced it.
 //!
 //! The turn is set in a transaction, where no rule, freeze or statistic applies to it. A quorum refuses that without a rule, and closes the
 //! connection while its first master is down. The turn is then taken as a lock, which excludes the other form too.
@@ -43,21 +43,26 @@ pub(super) enum Rival {
     Holds,
 }
 
-/// The turn for one lock.
-pub(super) struct Turn {
-    key: String,
-    may_end_until: Instant,
+/// The turns of an invocation's locks.
+pub(super) struct Turns {
+    keys: Vec<String>,
+    asked_at: Instant,
 }
 
-impl Turn {
-    /// Whether a request that is sent now still reaches the node within the turn.
-    pub fn has_time_left(&self) -> bool {
-        Instant::now() < self.may_end_until + TURN_LEASE / 4
+impl Turns {
+    /// Whether a request that is sent now still reaches the node within the turns.
+    pub fn have_time_left(&self) -> bool {
+        self.keys.is_empty() || self.asked_at.elapsed() < TURN_LEASE * 3 / 4
+    }
+
+    /// Whether another invocation may have had its turn by now.
+    pub fn may_have_expired(&self) -> bool {
+        !self.keys.is_empty() && self.asked_at.elapsed() >= TURN_LEASE * 9 / 10
     }
 }
 
 pub(super) struct Invocation<'a> {
-    /// The locks that it asks for. In sorted order, two invocations cannot each wait for a turn of the other.
+    /// The locks that it asks for. In sorted order, the first of two invocations usually gets all turns.
     keys: Vec<&'a str>,
     owner: &'a str,
     has_signed: bool,
@@ -96,49 +101,57 @@ impl<'a> Invocation<'a> {
         client.call(&[b"CLIENT", b"SETNAME", self.name.as_bytes()]).map(drop)
     }
 
-    /// Waits for the turn of each lock, and leaves out those that it may not have.
-    pub fn take_turns(&mut self, client: &mut BlockingClient) -> io::Result<Vec<Turn>> {
-        let turns = self.keys.clone().into_iter().map(|key| self.take_turn(client, self.turn_key(key)));
-        turns.filter_map(Result::transpose).collect()
-    }
-
-    fn take_turn(&mut self, client: &mut BlockingClient, key: String) -> io::Result<Option<Turn>> {
+    /// Waits until it has the turns of all locks at once, and leaves out those that it may not have.
+    pub fn take_turns(&mut self, client: &mut BlockingClient) -> io::Result<Turns> {
+        let keys: Vec<String> = self.keys.iter().map(|key| self.turn_key(key)).collect();
         let give_up_at = Instant::now() + 2 * TURN_LEASE;
-        while Instant::now() < give_up_at {
-            let asked_at = Instant::now();
-            let reply = self.ask_for_turn(client, key.as_bytes()).inspect_err(|_| self.is_turn_a_lock = true)?;
-            match (error_text(&reply), reply) {
-                (None, Value::Nil) => std::thread::sleep(TURN_RETRY_DELAY),
-                (None, _) => return Ok(Some(Turn { key, may_end_until: asked_at + TURN_LEASE / 2 })),
-                (Some(error), _) if error.starts_with(NO_RULE_ERROR) && !self.is_turn_a_lock => {
-                    self.is_turn_a_lock = true
+        loop {
+            let mut turns = Turns { keys: Vec::new(), asked_at: Instant::now() };
+            let replies = self.ask_for_turns(client, &keys).inspect_err(|_| self.is_turn_a_lock = true)?;
+            let mut taken = None;
+            let mut lacks_rule = false;
+            let mut outcome = Ok(());
+            for (key, reply) in keys.iter().zip(replies) {
+                match (error_text(&reply), reply) {
+                    (None, Value::Nil) => taken = Some(key),
+                    (None, _) => turns.keys.push(key.clone()),
+                    (Some(error), _) if error.starts_with(NO_RULE_ERROR) && !self.is_turn_a_lock => lacks_rule = true,
+                    (Some(error), _) => outcome = outcome.and(self.note_refusal(error)),
                 }
-                (Some(error), _) => return self.note_refusal(error).map(|()| None),
+            }
+            if taken.is_none() && !lacks_rule && outcome.is_ok() {
+                return Ok(turns);
+            }
+            self.end_turns(client, &turns);
+            self.is_turn_a_lock |= lacks_rule;
+            outcome?;
+            if let Some(key) = taken {
+                if Instant::now() >= give_up_at {
+                    let error = format!("the key '{key}' is in use, so other invocations cannot be ruled out");
+                    return Err(io::Error::other(error));
+                }
+                std::thread::sleep((TURN_RETRY_DELAY + turns.asked_at.elapsed()).mul_f64(0.5 + fastrand::f64()));
             }
         }
-        Err(io::Error::other(format!("the key '{key}' is in use, so other invocations cannot be ruled out")))
     }
 
-    /// The reply is nil if another invocation has the turn.
-    fn ask_for_turn(&self, client: &mut BlockingClient, key: &[u8]) -> io::Result<Value> {
+    /// A reply is nil if another invocation has that turn.
+    fn ask_for_turns(&self, client: &mut BlockingClient, keys: &[String]) -> io::Result<Vec<Value>> {
         let lease_ms = TURN_LEASE.as_millis().to_string();
-        let name = self.name.as_bytes();
-        if self.is_turn_a_lock {
-            return client.call(&[b"LOCK.ACQUIRE", key, name, b"TTL", lease_ms.as_bytes(), b"WITHTTL"]);
+        match self.is_turn_a_lock {
+            true => call_on_each(client, "LOCK.ACQUIRE", keys, &[&self.name, "TTL", &lease_ms, "WITHTTL"]),
+            false => set_each_in_transaction(client, keys, &[&self.name, "NX", "PX", &lease_ms]),
         }
-        call_in_transaction(client, &[b"SET", key, name, b"NX", b"PX", lease_ms.as_bytes()])
     }
 
-    /// Notes that the owner's next hold is this invocation's. It must have the turn, and have found no rival.
+    /// Notes that the owner's next hold is this invocation's. It must have the turns, and have found no rival.
     pub fn sign(&mut self, client: &mut BlockingClient, wait: Duration) -> io::Result<()> {
         if self.is_turn_a_lock {
             return Ok(());
         }
         let lease_ms = (wait + SIGNATURE_GRACE).min(SIGNATURE_LEASE_MAX).as_millis().to_string();
-        for key in self.keys.clone() {
-            let key = self.signature_key(key);
-            let set = [b"SET", key.as_bytes(), self.name.as_bytes(), b"PX", lease_ms.as_bytes()];
-            match error_text(&call_in_transaction(client, &set)?) {
+        for reply in set_each_in_transaction(client, &self.signature_keys(), &[&self.name, "PX", &lease_ms])? {
+            match error_text(&reply) {
                 Some(error) => self.note_refusal(error)?,
                 None => self.has_signed = true,
             }
@@ -146,12 +159,14 @@ impl<'a> Invocation<'a> {
         Ok(())
     }
 
+    fn signature_keys(&self) -> Vec<String> {
+        self.keys.iter().map(|key| self.signature_key(key)).collect()
+    }
+
     /// A signature that stays behind does no harm, and expires.
     pub fn remove_signature(&self, client: &mut BlockingClient) {
-        for key in self.keys.iter().filter(|_| self.has_signed) {
-            if client.call(&[b"DEL", self.signature_key(key).as_bytes()]).is_err() {
-                return;
-            }
+        if self.has_signed {
+            let _ = call_on_each(client, "DEL", &self.signature_keys(), &[]);
         }
     }
 
@@ -167,24 +182,34 @@ impl<'a> Invocation<'a> {
     }
 
     /// A turn that is nearly over is left to expire, because it could be another's by the time of the `DEL`. So is one after an error.
-    pub fn end_turns(&self, client: &mut BlockingClient, turns: Vec<Turn>) {
-        for Turn { key, .. } in turns.into_iter().filter(|turn| Instant::now() < turn.may_end_until) {
+    pub fn end_turns(&self, client: &mut BlockingClient, turns: &Turns) {
+        if turns.asked_at.elapsed() < TURN_LEASE / 2 {
             let _ = match self.is_turn_a_lock {
-                true => client.call(&[b"LOCK.RELEASE", key.as_bytes(), self.name.as_bytes()]),
-                false => client.call(&[b"DEL", key.as_bytes()]),
+                true => call_on_each(client, "LOCK.RELEASE", &turns.keys, &[&self.name]),
+                false => call_on_each(client, "DEL", &turns.keys, &[]),
             };
         }
     }
 
+    /// Reads the queues before the holders, so that a waiter which is granted in between is found.
     pub fn find_rival(&mut self, client: &mut BlockingClient) -> io::Result<Rival> {
-        let mut keys = self.keys.clone().into_iter();
-        keys.try_fold(Rival::None, |found, key| Ok(found.max(self.find_rival_for(client, key)?)))
+        let keys = self.keys.clone();
+        let queues = call_on_each(client, "LOCK.QUEUE", &keys, &[])?;
+        let holders = call_on_each(client, "LOCK.HOLDERS", &keys, &["OWNER", self.owner])?;
+        keys.into_iter().zip(queues).zip(holders).try_fold(Rival::None, |found, ((key, waiters), holders)| {
+            let waiters = self.read_entries(waiters)?;
+            let holders = self.read_entries(holders)?;
+            Ok(found.max(self.find_rival_among(client, key, &waiters, &holders)?))
+        })
     }
 
-    /// Reads the queue before the holders, so that a waiter which is granted in between is found.
-    fn find_rival_for(&mut self, client: &mut BlockingClient, key: &str) -> io::Result<Rival> {
-        let waiters = self.list(client, &[b"LOCK.QUEUE", key.as_bytes()])?;
-        let holders = self.list(client, &[b"LOCK.HOLDERS", key.as_bytes(), b"OWNER", self.owner.as_bytes()])?;
+    fn find_rival_among(
+        &mut self,
+        client: &mut BlockingClient,
+        key: &str,
+        waiters: &[Value],
+        holders: &[Value],
+    ) -> io::Result<Rival> {
         // A `SET NX` lock has no fence, and is never granted to the owner that has its value.
         let hold = holders.iter().find(|holder| map_u64(holder, "fence").is_some());
         let is_owners = |entry: &&Value| map_bytes(entry, "owner").as_deref() == Some(self.owner.as_bytes());
@@ -192,11 +217,11 @@ impl<'a> Invocation<'a> {
         if let Some(hold) = hold.filter(is_owners)
             && !self.is_own(client, key, hold)?
         {
-            let is_certain = self.unanswered_count == 0 || client_name(hold).is_some();
+            let is_certain = self.unanswered_count == 0 || (client_name(hold).is_some() && !self.has_own_name(hold));
             return Ok(if is_certain { Rival::Holds } else { Rival::MayHold });
         }
         Ok(match wait {
-            Some(wait) if !self.is_own(client, key, wait)? => Rival::Waits,
+            Some(wait) if !self.has_own_name(wait) && !self.is_own(client, key, wait)? => Rival::Waits,
             _ if waiters.iter().any(|waiter| map_bytes(waiter, "owner").is_none()) => Rival::MayWait,
             _ => Rival::None,
         })
@@ -206,13 +231,18 @@ impl<'a> Invocation<'a> {
     fn is_own(&mut self, client: &mut BlockingClient, key: &str, entry: &Value) -> io::Result<bool> {
         match client_name(entry) {
             _ if self.unanswered_count == 0 => Ok(false),
-            Some(name) => Ok(name == self.name.as_bytes()),
-            None => self.has_latest_signature(client, key),
+            Some(_) if !self.has_own_name(entry) || !self.has_signed => Ok(self.has_own_name(entry)),
+            // A request that was held up beyond its turn can have repeated another's hold, which then has this invocation's name.
+            _ => self.has_latest_signature(client, key),
         }
     }
 
-    fn list(&mut self, client: &mut BlockingClient, command: &[&[u8]]) -> io::Result<Vec<Value>> {
-        match client.call(command)? {
+    fn has_own_name(&self, entry: &Value) -> bool {
+        client_name(entry).as_deref() == Some(self.name.as_bytes())
+    }
+
+    fn read_entries(&mut self, reply: Value) -> io::Result<Vec<Value>> {
+        match reply {
             Value::Array(entries) => Ok(entries),
             reply => self.note_refusal(error_text(&reply).unwrap_or_default()).map(|()| Vec::new()),
         }
@@ -228,15 +258,35 @@ impl<'a> Invocation<'a> {
     }
 }
 
-fn call_in_transaction(client: &mut BlockingClient, command: &[&[u8]]) -> io::Result<Value> {
-    let commands: [&[&[u8]]; 3] = [&[b"MULTI"], command, &[b"EXEC"]];
+fn to_command<'a>(name: &'a str, key: &'a str, options: &[&'a str]) -> Vec<&'a [u8]> {
+    [name, key].into_iter().chain(options.iter().copied()).map(str::as_bytes).collect()
+}
+
+/// Runs the command `name` on each key, in one round trip.
+fn call_on_each(
+    client: &mut BlockingClient,
+    name: &str,
+    keys: &[impl AsRef<str>],
+    options: &[&str],
+) -> io::Result<Vec<Value>> {
+    let commands: Vec<_> = keys.iter().map(|key| to_command(name, key.as_ref(), options)).collect();
+    client.pipeline(&commands, Instant::now() + REPLY_TIMEOUT)
+}
+
+/// Each key has a transaction of its own, because they can be in different slots.
+fn set_each_in_transaction(client: &mut BlockingClient, keys: &[String], options: &[&str]) -> io::Result<Vec<Value>> {
+    let commands: Vec<_> = keys
+        .iter()
+        .flat_map(|key| [vec![&b"MULTI"[..]], to_command("SET", key, options), vec![&b"EXEC"[..]]])
+        .collect();
     let replies = client.pipeline(&commands, Instant::now() + REPLY_TIMEOUT)?;
     // Without the permission for `MULTI`, the command has run alone.
-    Ok(match (&replies[1], &replies[2]) {
+    let result = |[_, set, exec]: &[Value; 3]| match (set, exec) {
         (_, Value::Array(results)) if !results.is_empty() => results[0].clone(),
         (Value::SimpleString(_), exec) => exec.clone(),
         (alone, _) => alone.clone(),
-    })
+    };
+    Ok(replies.as_chunks().0.iter().map(result).collect())
 }
 
 fn client_name(entry: &Value) -> Option<Vec<u8>> {

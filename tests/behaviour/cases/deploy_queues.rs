@@ -302,7 +302,7 @@ fn a_wait_for_any_lock_is_counted_once(fixture: &Fixture) {
     assert_eq!(ann.run("LOCK.STATS").field("queue_depth"), Reply::Int(1));
     let charged_families = eventually("the wait is in the profile", || {
         let profile = ann.run("LOCK.PROFILE");
-        let waits_ms = Vec::from_iter(profile.items().iter().map(|family| family.field("wait_total_ms").int()));
+        let waits_ms = Vec::from_iter(profile.items().iter().map(|family| family.field("waited").int()));
         waits_ms.iter().any(|ms| *ms > 100).then(|| waits_ms.iter().filter(|ms| **ms > 0).count())
     });
     assert_eq!(charged_families, 1);

@@ -1,11 +1,13 @@
 //! `locks acquire`, `extend` and `release`, which hold a lock between commands.
 
 use lockgate_testkit::deployment::Deployment;
-use lockgate_testkit::relay::{Direction, Flow, Relay};
+use lockgate_testkit::relay::{Direction, Flow, Intercept, Interceptor, Relay};
 use lockgate_testkit::upstream::{Upstream, UpstreamKind};
-use lockgate_testkit::{Fixture, MultiNodeFixture, Reply, eventually, tools};
+use lockgate_testkit::{Fixture, MultiNodeFixture, Reply, ServerKind, eventually, tools};
+use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 pub(super) fn start(node: SocketAddr, line: &str) -> Child {
     let mut locks = Command::new(tools::binary());
@@ -106,6 +108,48 @@ fn an_invocation_whose_grant_got_lost_knows_its_own_hold() {
     relay.heal();
     let (code, printed) = finish(bob);
     assert_eq!((code, printed), (0, format!("{}\n", ann.run("LOCK.INFO deploy").field("fence").int())));
+}
+
+#[test]
+fn a_request_that_is_held_up_beyond_its_turn_does_not_share_the_hold_of_another() {
+    let fixture = Fixture::new();
+    let interceptor = Interceptor::start(fixture.lockgate.addr(), b"LOCK.ACQUIRE");
+    interceptor.set_intercept(Intercept::DelayRequest);
+    let stalled = start(interceptor.relay.addr(), "acquire deploy --owner bob");
+    eventually("the request is held up", || (interceptor.intercepted_count() == 1).then_some(()));
+    tools::signal(stalled.id(), Signal::SIGSTOP);
+    assert_eq!(run(&fixture, "acquire deploy --owner bob").0, 0);
+    // The late request repeats that hold, under the name of its own invocation.
+    let mut direct = fixture.client();
+    let clients = direct.run("CLIENT LIST").text();
+    let name =
+        clients.split(' ').filter_map(|field| field.strip_prefix("name=")).find(|name| !name.is_empty()).unwrap();
+    direct.run(&format!("CLIENT SETNAME {name}"));
+    direct.run("LOCK.ACQUIRE deploy bob TTL 600000").int();
+    interceptor.set_intercept(Intercept::Forward);
+    tools::signal(stalled.id(), Signal::SIGCONT);
+    let (code, printed) = finish(stalled);
+    assert!(code == 1 && printed.contains("may be another invocation's"), "{printed}");
+}
+
+#[test]
+fn any_of_many_locks_is_acquired_from_far_away() {
+    let fixture = Fixture::new();
+    let relay = Relay::start(fixture.lockgate.addr());
+    relay.delay_replies(Duration::from_millis(20));
+    let keys = Vec::from_iter((0..128).map(|number| format!("env-{number}"))).join(",");
+    let (code, printed) = finish(start(relay.addr(), &format!("acquire --any {keys} --owner bob")));
+    assert!(code == 0 && printed.starts_with("env-0 "), "{printed}");
+    assert_eq!(fixture.direct_client().run("KEYS *acquiring*").items(), []);
+}
+
+#[test]
+fn nothing_is_asked_for_while_a_node_is_silent() {
+    let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, "nodes.timeout = '1m'");
+    nodes.suspend(1);
+    let (code, printed) = finish(start(nodes.nodes[0].addr(), "acquire deploy --owner bob -n"));
+    assert!(code == 1 && printed.contains("a node does not answer"), "{printed}");
+    assert_eq!(nodes.server.wire().run("EXISTS deploy"), Reply::Int(0));
 }
 
 /// Runs `before_crash` while bob's waiting invocation gets no reply, and then replaces its node. Returns how the invocation ends.

@@ -313,8 +313,8 @@ impl<'a> AcquireAnyCall<'a> {
         let key = &self.keys[index];
         let is_cancelled = self.is_cancelled.clone();
         Box::pin(async move {
-            let mut waiter =
-                Waiter::enter(&acquirer.waiters, key, request, ctx, NO_CONNECTION).reporting_unread_refusal(is_cancelled);
+            let mut waiter = Waiter::enter(&acquirer.waiters, key, request, ctx, NO_CONNECTION)
+                .reporting_unread_refusal(is_cancelled);
             let is_answered = waiter.run_until_idle(ctx).await;
             (index, waiter, is_answered)
         })

@@ -9,9 +9,9 @@ mod inherited_positions;
 
 pub use inherited_positions::{InheritedQueuePositions, send_queue_positions};
 
+use std::cell::Cell;
 use std::collections::hash_map::Entry;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Waker;
@@ -396,7 +396,9 @@ impl WaitQueues {
             Some(notification) => Some(notification),
             None => shard.entries.get_mut(key)?.mailboxes.remove(&call)?.notification.map(|boxed| *boxed),
         };
-        if let (Some(CallNotification::Answer(AcquireResult::NotGranted)), Some(is_refused)) = (&notification, is_refused) {
+        if let (Some(CallNotification::Answer(AcquireResult::NotGranted)), Some(is_refused)) =
+            (&notification, is_refused)
+        {
             is_refused.set(true);
         }
         match notification {

@@ -17,8 +17,8 @@ mod tests;
 mod wait_queue;
 
 pub use event::{
-    AbortedCycle, AcquireRequest, AcquireResult, Action, Alternative, AttemptOutcome, Event, GrantInput, HandOverOutcome,
-    ObservedLock, Principal, ReleaseScriptOutcome, SentScript,
+    AbortedCycle, AcquireRequest, AcquireResult, Action, Alternative, AttemptOutcome, Event, GrantInput,
+    HandOverOutcome, ObservedLock, Principal, ReleaseScriptOutcome, SentScript,
 };
 pub use fast_path::FastPathCall;
 pub use queries::Waiter;

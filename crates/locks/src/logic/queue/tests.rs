@@ -561,8 +561,7 @@ fn a_cancelled_call_gets_nil_and_loses_its_position() {
 
 #[test]
 fn a_deadlock_victim_gets_an_error_and_a_set_nx_victim_gets_nil() {
-    let abort_event =
-        |scenario: &Scenario, name: &str| Event::Abort { call: scenario.id(name), cycle: Arc::default() };
+    let abort_event = |scenario: &Scenario, name: &str| Event::Abort { call: scenario.id(name), cycle: Arc::default() };
     let mut scenario = Scenario::new();
     scenario.start_acquire("ann", PriorityLevel::Normal, true);
     assert_eq!(scenario.step(abort_event(&scenario, "ann")), [""; 0], "ann is not queued yet");
