@@ -1,4 +1,4 @@
-//! Races on a cluster that random runs seldom reach. Each test reads the servers' data to assert that its race takes
+//! Races that random runs seldom reach. Each test reads the servers' data to assert that its race takes
 //! place. A guard without a cause fails it, as it fails a random run.
 
 use std::rc::Rc;
@@ -8,6 +8,7 @@ use lockgate_recovery::{Roster, register_fields};
 use lockgate_store::companion::roster_keys;
 use lockgate_upstream::cluster::slot::Slot;
 
+use super::messages::MessageFault;
 use super::nodes::Fault;
 use super::scenarios::UNGUARDED_TIMEOUT;
 use super::upstreams::{SLOTS, Topology, Upstream};
@@ -25,8 +26,17 @@ const PLAIN_SLOT: usize = SLOTS[2];
 /// Within this time, the nodes have seen a move and have written their rosters.
 const SETTLE_MS: u64 = 3000;
 
-/// Runs `script` when `node_count` nodes grant locks.
+/// Runs `script` when `node_count` nodes grant locks on a cluster.
 fn run_script(is_strict: bool, node_count: usize, script: impl AsyncFnOnce(&Run, &mut Rng) + 'static) {
+    run_script_on(Topology::Cluster, is_strict, node_count, script);
+}
+
+fn run_script_on(
+    topology: Topology,
+    is_strict: bool,
+    node_count: usize,
+    script: impl AsyncFnOnce(&Run, &mut Rng) + 'static,
+) {
     let scenario = async move |run: &Rc<Run>, rng: &mut Rng| {
         ms(STRICT_MAX_TTL_MS + 2000).await;
         (0..node_count).for_each(|node_index| run.start_node(node_index, true));
@@ -35,12 +45,12 @@ fn run_script(is_strict: bool, node_count: usize, script: impl AsyncFnOnce(&Run,
         run.may_have_guard.set(false);
         script(run, rng).await;
     };
-    with_world(1, false, async |world| drop(run_scenario(world, Topology::Cluster, is_strict, scenario).await));
+    with_world(1, false, async |world| drop(run_scenario(world, topology, is_strict, scenario).await));
 }
 
 impl Run {
     fn cluster(&self) -> &Cluster {
-        let Upstream::Cluster(cluster) = &self.upstream else { unreachable!("every script runs on a cluster") };
+        let Upstream::Cluster(cluster) = &self.upstream else { unreachable!("this script needs a cluster") };
         cluster
     }
 
@@ -199,5 +209,29 @@ fn a_new_node_waits_only_once_for_a_node_that_crashed_before_it() {
             run.move_to(REGISTER_SLOT, 2, rng).await;
         };
         tokio::join!(biased; run.await_grants(UNGUARDED_TIMEOUT), moves);
+    });
+}
+
+/// The node has been idle for so long that it would have closed a connection that it does not need.
+#[test]
+fn a_grant_at_the_client_limit_outlives_its_node_and_its_master() {
+    run_script_on(Topology::Single, false, 2, async |run: &Run, rng: &mut Rng| {
+        ms(40_000).await;
+        run.set_message_fault(0, MessageFault::ClientLimit, true);
+        let key = run.upstream.keys("job").last().expect("there is one");
+        let mut master_rng = rng.fork();
+        let grant_and_die = async {
+            let grant = run.acquire(0, &key, "ann").await;
+            assert!(matches!(grant, Some(Reply::Integer(_))), "{grant:?}");
+            run.apply(0, Fault::Kill, rng).await;
+        };
+        run.may_have_guard.set(true);
+        tokio::join!(biased; run.promote_replica(300, &mut master_rng), grant_and_die);
+        assert_eq!(run.world.net.with_server(|server| server.value(key.as_bytes()).cloned()), None, "the lock is lost");
+        let until_us = run.now_us() + 30_000_000;
+        while run.now_us() < until_us {
+            assert!(!matches!(run.acquire(1, &key, "bob").await, Some(Reply::Integer(_))), "bob is a second holder");
+            ms(500).await;
+        }
     });
 }
