@@ -145,14 +145,14 @@ impl Collector for MetricsSnapshot {
                 stats.set_nx_fallbacks,
             ),
             ("deadlocks_detected", "Deadlocks detected and broken", stats.deadlocks),
-            ("events_dropped", "Events dropped because a buffer was full", stats.events_dropped),
+            ("events_dropped", "Events dropped because events.buffer was full", stats.events_dropped),
             ("history_events_dropped", "Events dropped because history.memory was full", stats.history_events_dropped),
             ("clients_out_of_step", "Connections closed because commands and replies did not match", self.out_of_step),
             ("wrong_passwords", "Failed client authentications", self.auth_failures),
             ("calls_denied", "LOCK.* requests denied for missing permissions", stats.denied_calls),
             (
                 "holds_untracked",
-                "Grants missing from statistics because the table of holds was full",
+                "Grants missing from statistics because 3.6 million holds were tracked",
                 stats.untracked_holds,
             ),
         ] {
@@ -161,7 +161,7 @@ impl Collector for MetricsSnapshot {
         let lost_help = "Nodes that went silent without a shutdown in the last 30 minutes and are still gone";
         let is_blocked = u64::from(stats.is_audit_blocked);
         for (name, help, value) in [
-            ("lock_queue_depth", "Requests waiting for a lock", stats.queue_depth),
+            ("lock_queue_depth", "Waiting calls without STANDBY, and pollers", stats.queue_depth),
             ("locks_active", "Locks granted by this node and not known to have ended", stats.active_locks),
             ("locks_bound", "Locks that are renewed for a connection", stats.renewed_locks),
             ("freezes", "Freezes that this node enforces", stats.freezes),
@@ -188,7 +188,7 @@ impl Collector for MetricsSnapshot {
             ("lock_results", "Lock requests by result", "result", &stats.requests_by_outcome[..]),
             ("lock_group_grants", "New shared and counted holds", "mode", &stats.group_grants_by_mode),
             ("shadow", "What queueing would have done to SET NX requests in shadow mode", "what", &shadow),
-            ("commands", "Client commands by processing path", "path", &self.command_counts),
+            ("commands", "Client commands by path: shared link, own link, or single", "path", &self.command_counts),
             ("sessions_own_link", "Dedicated upstream connections taken, by reason", "reason", taken),
         ] {
             family(encoder, name, help, label, counts.iter().map(|&(value, count)| (value, ConstCounter::new(count))))?;
@@ -329,7 +329,7 @@ impl MetricsSnapshot {
                 recovery.recovering_masters,
             ),
             ("reclaim_leases", "Leases that this node keeps in order to restore them", recovery.protected_locks),
-            ("reclaim_memory_used_bytes", "Memory used by those leases", recovery.registry_bytes),
+            ("reclaim_memory_used_bytes", "Memory used by the leases that this node keeps", recovery.registry_bytes),
             ("reclaim_memory_max_bytes", "The setting failover.memory", *recovery_bytes_max),
         ] {
             encode_metric(encoder, name, help, &ConstGauge::new(value))?;

@@ -12,8 +12,8 @@ use std::time::Duration;
 use lockgate_config as config;
 use lockgate_config::url::{Address, Upstream};
 use lockgate_config::{
-    ByteSize, CliFlags, Config, ConfigSources, FileMode, KEYS, LOCK_RULE_SETTINGS, LoadedConfig, LogFormat, LogLevel,
-    Mode, UnavailablePolicy,
+    ByteSize, CliFlags, Config, ConfigSources, FileMode, LOCK_RULE_SETTINGS, LoadedConfig, LogFormat, LogLevel, Mode,
+    UnavailablePolicy,
 };
 use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
 
@@ -540,7 +540,7 @@ fn a_path_that_is_no_configuration_is_refused() {
 }
 
 #[test]
-fn the_examples_load_and_the_documentation_knows_every_key() {
+fn the_examples_load_and_the_documentation_knows_every_key_of_a_rule() {
     let read = |path: PathBuf| std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path:?}: {error}"));
     let mut examples = 0;
     for entry in std::fs::read_dir(repository().join("configs")).expect("configs") {
@@ -552,9 +552,8 @@ fn the_examples_load_and_the_documentation_knows_every_key() {
     }
     assert!(examples >= 4, "{examples} examples");
     let documentation = read(repository().join("docs/reference/configuration.md"));
-    let listed = KEYS.iter().filter(|key| !["links.retries", "limits.waiting_per_connection"].contains(&key.name));
-    let names = listed.map(|key| key.name).chain(LOCK_RULE_SETTINGS.iter().map(|key| key.name));
-    for name in names {
+    // The other settings are in generated tables.
+    for name in LOCK_RULE_SETTINGS.iter().map(|key| key.name) {
         assert!(
             documentation.contains(&format!("| `{name}`")),
             "docs/reference/configuration.md does not tell about {name}"

@@ -139,38 +139,11 @@ fn the_book_can_be_made_and_read() {
 }
 
 #[test]
-fn the_reference_has_each_setting_with_its_default() {
-    let output = Command::new(env!("CARGO_BIN_EXE_lockgate")).args(["config", "dump", "--defaults"]).output().unwrap();
-    let defaults: toml::Table = String::from_utf8(output.stdout).unwrap().parse().unwrap();
-    let page = read(&tools::source_dir().join("docs/reference/configuration.md"));
-    let mut reported = BTreeMap::new();
-    for line in page.lines().filter_map(|line| line.strip_prefix("| `")) {
-        if let Some((name, rest)) = line.split_once('`') {
-            let default = rest.split('|').nth(1).unwrap_or_default().trim().trim_matches('`').to_owned();
-            reported.entry(name.to_owned()).or_insert(default);
-        }
-    }
-    let mut wrong = Vec::new();
-    let mut compare = |name: String, value: &toml::Value| {
-        let is = value.to_string();
-        let is = if is == "\"\"" { String::new() } else { is };
-        match reported.get(&name) {
-            None => wrong.push(format!("{name} is missing")),
-            Some(says) if *says != is && !(says == "\"\"" && is.is_empty()) => {
-                wrong.push(format!("{name} is {is}, and the page says {says}"))
-            }
-            Some(_) => {}
-        }
-    };
-    for (name, value) in &defaults {
-        match value {
-            toml::Value::Table(table) => table.iter().for_each(|(key, value)| compare(format!("{name}.{key}"), value)),
-            // Rules have a table of their own.
-            toml::Value::Array(_) => {}
-            value => compare(name.clone(), value),
-        }
-    }
-    assert!(wrong.is_empty(), "docs/reference/configuration.md:\n{}", wrong.join("\n"));
+fn the_tables_of_the_reference_are_what_the_program_describes() {
+    let mut script = Command::new(tools::target_dir().join("test-venv/bin/python"));
+    script.arg(tools::source_dir().join("scripts/reference_tables.py"));
+    let output = script.args(["--check", env!("CARGO_BIN_EXE_lockgate")]).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// What is typed in the sessions of a page, a line each.

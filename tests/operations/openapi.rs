@@ -193,16 +193,9 @@ fn the_server_answers_as_the_file_says() {
 }
 
 #[test]
-fn the_file_the_page_of_docs_and_the_routes_name_the_same_paths() {
-    let read = |path: &str| std::fs::read_to_string(tools::source_dir().join(path)).unwrap();
-    let docs = read("docs/reference/http-api.md");
-    let in_docs: BTreeSet<String> = docs
-        .lines()
-        .filter_map(|line| line.strip_prefix("| `/")?.split('`').next().map(|path| format!("/{path}")))
-        .collect();
+fn the_file_and_the_routes_name_the_same_paths() {
     let in_file: BTreeSet<String> = OpenApiSpec::read().operations().into_iter().map(|(_, path)| path).collect();
-    assert_eq!(in_docs, in_file);
-    let routes = read("src/admin/mod.rs");
+    let routes = std::fs::read_to_string(tools::source_dir().join("src/admin/mod.rs")).unwrap();
     let in_routes: BTreeSet<String> = routes
         .split(".route(\"")
         .skip(1)

@@ -65,19 +65,19 @@ const fn millis(ms: u64) -> Duration {
 settings! {
     /// All settings. A duration of `None` is written as "0s", and any other `None` as an empty string or "off".
     pub struct Config {
-        /// Client address: host:port or unix:///path.
+        /// Client address: host:port or unix:///path; port 0 picks a free port.
         listen: Address = Address::Tcp { host: "127.0.0.1".to_owned(), port: 7379 };
         /// Octal permissions of the unix socket in listen, such as "0660"; empty uses the umask.
         listen_mode: Option<FileMode> = None;
         /// Additional address for TLS clients: host:port or "off".
         listen_tls: Option<Address> = None;
-        /// Address of the admin HTTP server: host:port or "off".
+        /// Address of the dashboard and the HTTP API: host:port or "off". If the default is in use, Lockgate runs without them.
         admin: Option<Address> = Some(Address::Tcp { host: "127.0.0.1".to_owned(), port: 7380 });
-        /// Token with all rights on the admin server; if it is empty, the upstream's password takes its place.
+        /// Token with all rights on the admin server, required off the loopback; if it is empty, the upstream's password takes its place.
         admin_token: Option<Secret> = None;
         /// Enables POST /api/benchmark.
         admin_benchmark: bool = false;
-        /// The upstream: redis://[user:password@]host:port[/db], unix:///path or embedded.
+        /// URL of the upstream, such as redis://:password@host:6379, or embedded. Clients still send their own credentials.
         // Includes the password even if that came from a file or a command.
         upstream: Upstream = Upstream::Embedded;
         /// Database of clients that send no SELECT; empty means 0, and is an error if the upstream's URL names another.
@@ -88,7 +88,7 @@ settings! {
         upstream_password_command: Option<crate::CommandLine> = None;
         /// How often upstream_password_command runs; it also runs when the upstream refuses the password.
         upstream_password_refresh: Duration = secs(300), range(millis(100), DAY);
-        /// Data directory of the embedded server; empty uses lockgate in the user's state directory.
+        /// Data directory of the embedded server; empty uses $XDG_STATE_HOME/lockgate, or else ~/.local/state/lockgate.
         data_dir: Option<PathBuf> = None;
         /// Worker threads; 0 means one per core.
         workers: usize = 0, range(0, 1024);
@@ -108,18 +108,18 @@ settings! {
         wait_replicas: ReplicaRequirement = ReplicaRequirement::NotRequired;
         /// Grant native locks on a master that evicts keys, although a lock that it evicts gets a second holder.
         allow_eviction: bool = false, applies(AtRunTime);
-        /// If a SET NX cannot be queued, forward it as a plain command (true) or return an error (false).
+        /// If a SET NX cannot be queued, forward it as a plain command (true) or return UNAVAILABLE (false).
         fallback: bool = true, applies(AtRunTime);
-        /// After the upstream has been down for links.hold, close the connection (close) or return UNAVAILABLE (error).
+        /// After the upstream has been down for links.hold, or a reply was lost, close the connection (close) or return UNAVAILABLE (error).
         // Also applies if a command's outcome is unknown.
         when_away: UnavailablePolicy = UnavailablePolicy::Close, applies(AtRunTime);
         /// How long a shutdown waits for running commands.
         drain_timeout: Duration = secs(5), range(Duration::ZERO, DAY), applies(AtRunTime);
-        /// Gives unauthenticated clients the upstream URL's credentials.
+        /// Gives unauthenticated clients the upstream URL's credentials, and so trusts everyone who can reach the port.
         trust_clients: bool = false;
         /// If the upstream is on this machine, refuses clients from others that show neither a password nor a certificate.
         protected_mode: bool = true;
-        /// Closes a connection, and ends its bound locks, if its host is unreachable for this long; 0s disables it.
+        /// Closes a connection, and stops renewing its locks, if its host is unreachable for this long; 0s disables it.
         client_timeout: Option<Duration> = Some(secs(15));
     }
     with {
@@ -186,19 +186,19 @@ impl Config {
 settings! {
     /// Connections to the upstream.
     pub struct LinksConfig in [links] {
-        /// Shared upstream links per worker and kind; 0 gives every client a dedicated link.
+        /// Shared upstream links per worker, user, database, protocol version and kind of command; 0 gives every client a dedicated link.
         // A kind is a combination of identity, database and protocol.
         shared: usize = 2, range(0, 64);
-        /// Maximum dedicated upstream links; 0 allows what the upstream's maxclients does.
+        /// Maximum dedicated upstream links; 0 allows what the upstream's maxclients does. Logins and locks may briefly use 64 more.
         // Counted across all workers.
         own_max: usize = 0, range(0, 1_000_000);
         /// Timeout for connecting to the upstream; see reply_timeout.
         connect_timeout: Duration = secs(5), range(millis(1), DAY);
-        /// After this long without a reply, Lockgate probes the upstream for up to connect_timeout.
+        /// After this long without a reply, Lockgate probes the upstream for up to connect_timeout. Clients' commands have no timeout.
         reply_timeout: Duration = secs(3), range(millis(1), DAY);
         /// Closes links that are unused for this long; 0s disables it.
         idle_timeout: Option<Duration> = Some(secs(300));
-        /// TCP keepalive on links; 0s disables it.
+        /// TCP keepalive on links, and how long data can stay unacknowledged; 0s disables both.
         keepalive: Option<Duration> = Some(secs(30));
         /// How long unsent commands are held while the upstream is down.
         hold: Duration = secs(2), range(Duration::ZERO, DAY);
@@ -214,7 +214,7 @@ settings! {
 settings! {
     /// This node's identity and its communication with other nodes.
     pub struct NodesConfig in [nodes] {
-        /// This node's ID; empty uses the host name plus a random suffix.
+        /// This node's unique ID, of up to 64 letters, digits, dots, underscores and hyphens; empty uses the host name plus a random suffix.
         id: Option<String> = None;
         /// Heartbeat interval.
         heartbeat: Duration = secs(1), range(millis(1), DAY);
@@ -240,7 +240,7 @@ settings! {
         reclaim: bool = true;
         /// Grants no LOCK.* lock for max_ttl where no running node knows what a master has lost; the same on all nodes.
         strict: bool = false;
-        /// How long new grants wait for a silent node after a failover; the same on all nodes.
+        /// How long new grants wait for a silent node after a failover; at least 100ms, and the same on all nodes.
         grace: Duration = secs(3), range(millis(100), DAY);
         /// On a master that has just started, waits failover.grace for earlier nodes; false is for tests with a new Redis.
         cold_start_wait: bool = true;
@@ -252,7 +252,7 @@ settings! {
 settings! {
     /// The recent events of each lock, for LOCK.HISTORY.
     pub struct HistoryConfig in [history] {
-        /// Memory for this node's events; the oldest are dropped, and 0 turns the history off.
+        /// Memory for this node's events, at about 100 bytes each; the oldest are dropped, and 0 turns the history off.
         memory: ByteSize = ByteSize(32 << 20), range(ByteSize(0), ByteSize(1 << 40));
     }
 }
@@ -260,11 +260,11 @@ settings! {
 settings! {
     /// The state of Terraform and OpenTofu, served at /api/terraform-state.
     pub struct TerraformConfig in [terraform] {
-        /// Token that allows nothing but reading, writing and locking states.
+        /// Token that allows nothing but reading, writing and locking states; it must differ from admin_token.
         token: Option<Secret> = None;
         /// State server to forward to, with its credentials; a state's name is appended to the path.
         state_url: Option<Webhook> = None;
-        /// Folder that keeps the states, instead of a state server.
+        /// Folder that keeps the states, instead of a state server; all nodes must share it.
         state_dir: Option<PathBuf> = None;
     }
 }
@@ -299,7 +299,7 @@ settings! {
         output_buffer: ByteSize = ByteSize(256 << 20), range(ByteSize(1 << 20), ByteSize(1 << 40));
         /// Timeout for the TLS handshake and PROXY header; 0s disables it.
         handshake_timeout: Option<Duration> = Some(secs(10));
-        /// Disconnects clients that are idle for this long; 0s disables it.
+        /// Disconnects a client that is idle for this long, unless it waits, subscribes, monitors or holds a renewed lock; 0s disables it.
         idle_timeout: Option<Duration> = None;
         /// Maximum delay after wrong passwords from one address; 0s disables it.
         auth_delay: Option<Duration> = Some(secs(2));
@@ -315,7 +315,7 @@ settings! {
     pub struct HealthConfig in [health] {
         /// Interval between upstream health checks, while health is being monitored.
         check_interval: Duration = secs(5), range(millis(100), DAY);
-        /// Longer round trips lower the health score.
+        /// Round trip at which the upstream counts as slow; the health score drops from half of it.
         timeout_threshold: Duration = secs(1), range(millis(1), DAY);
         /// Consecutive failures that open a server's circuit breaker, and consecutive worse checks that trigger an alert.
         error_threshold: u32 = 5, range(1, 1000);
@@ -325,7 +325,7 @@ settings! {
         memory_threshold: Percent = Percent(80);
         /// More slow commands than this between two checks lower the health score.
         max_slow_queries: usize = 10;
-        /// URL for alerts: http:// or https://host[:port]/path; empty disables them.
+        /// HTTP or HTTPS URL for alerts, with any user:password@ as basic authentication; empty disables them.
         webhook: Option<Webhook> = None;
     }
 }
@@ -350,11 +350,11 @@ settings! {
         more_certs: Vec<String> = Vec::new();
         /// CA certificates for verifying clients (PEM); empty does not request client certificates.
         client_ca: Option<PathBuf> = None;
-        /// Revocation lists of these CAs (PEM); revoked certificates are rejected.
+        /// Revocation lists of these CAs (PEM); they are never downloaded, and apply only to new connections.
         client_crl: Option<PathBuf> = None;
-        /// With client_ca, whether a client certificate is required or optional.
+        /// With client_ca, whether a client certificate is required or optional; an untrusted one is always rejected.
         client_auth: ClientCertPolicy = ClientCertPolicy::Required;
-        /// Certificate field that names the user: none, the common name (cn) or the first alternative name (san).
+        /// Certificate field that names the user: none, the common name (cn) or the first DNS name or else e-mail address (san).
         client_user: CertUserField = CertUserField::None;
     }
 }
@@ -362,13 +362,13 @@ settings! {
 settings! {
     /// TLS to the upstream, if its URL asks for it.
     pub struct UpstreamTlsConfig in [upstream_tls] {
-        /// CA certificates for verifying the upstream (PEM); empty uses the system's.
+        /// CA certificates of the upstream, or its self-signed one (PEM); empty uses the system's.
         ca: Option<PathBuf> = None;
         /// Client certificate for the upstream (PEM).
         cert: Option<PathBuf> = None;
         /// Its private key (PEM).
         key: Option<PathBuf> = None;
-        /// Name expected in the upstream's certificate; empty uses the URL's host.
+        /// Name expected in the upstream's certificate; empty uses the host in the URL or from the Sentinels.
         server_name: Option<String> = None;
     }
 }
@@ -378,7 +378,7 @@ settings! {
     pub struct AclConfig in [acl] {
         /// Redis-style ACL file with Lockgate's users, one `user NAME rule…` per line; empty means none.
         file: Option<PathBuf> = None;
-        /// The same lines inline, instead of a file.
+        /// The same lines inline, instead of a file; a variable can have one user on each line.
         users: AclLines = AclLines::default(), applies(WithReload);
         /// Upstream identity of these users: Lockgate's account (service) or their own (passthrough).
         upstream_auth: UpstreamAuth = UpstreamAuth::Service;
@@ -407,7 +407,7 @@ settings! {
     pub struct AuditConfig in [audit] {
         /// Path of the audit log; empty disables it.
         file: Option<PathBuf> = None;
-        /// Size at which the file is rotated.
+        /// Size at which the file is rotated; the newest rotated file ends in ".1".
         max_size: ByteSize = ByteSize(100 << 20), range(ByteSize(4 << 10), ByteSize(1 << 40));
         /// Number of rotated files to keep.
         keep: usize = 10, range(0, 10_000);
