@@ -206,16 +206,24 @@ fn no_command_and_no_route_shows_a_redis_user_another_teams_locks() {
 
 #[test]
 fn a_deadlock_names_its_locks_only_to_a_victim_who_may_read_them_all() {
-    for teams in [true, false].map(Teams::start) {
+    // The calls of a Lockgate user without scripts are pipelined.
+    for (has_own_users, rules) in [(true, "+@all"), (true, "-@scripting"), (false, "+@all")] {
+        let teams = Teams::start(has_own_users);
+        assert_eq!(teams.login(0, "root").run(&format!("ACL SETUSER orders {rules}")).text(), "OK");
         for (other, is_shown) in [("billing:1", false), ("orders:other", true)] {
             let own = format!("orders:{is_shown}");
+            let mut subscriber = teams.login(0, "root");
+            subscriber.run(&format!("SUBSCRIBE lockgate:events:0:{own}"));
             let mut victim = teams.login(0, "orders");
-            teams.login(0, "root").run(&format!("LOCK.ACQUIREALL 1 {other} ann-{is_shown} TTL 600000"));
+            teams.login(0, "root").run(&format!("LOCK.ACQUIRE {other} ann-{is_shown} TTL 600000")).int();
             victim.run(&format!("LOCK.ACQUIRE {own} bob-{is_shown} TTL 600000")).int();
             let _waiter = teams.enqueue(1, other, &format!("bob-{is_shown}"));
             let error = victim.run(&format!("LOCK.ACQUIRE {own} ann-{is_shown} WAIT 600000 PRIORITY low"));
             assert!(error.is_error("DEADLOCK"), "{error:?}");
             assert_eq!(format!("{error:?}").contains(other), is_shown, "{error:?}");
+            let mut events = std::iter::repeat_with(|| subscriber.reply().items()[2].text());
+            let event = events.find(|event| event.contains("deadlock")).unwrap();
+            assert!(!event.contains(other), "{event}");
         }
     }
 }

@@ -75,8 +75,8 @@ impl EventPublisher {
         while self.publishes_in_flight < EVENTS_IN_FLIGHT_MAX
             && let Some(event) = events.take_next_event(now_ms)
         {
-            for channel in event.channels(events) {
-                link.send(&[b"PUBLISH", &channel, event.json.as_bytes()], WatchReply::Event);
+            for (channel, message) in event.messages(events) {
+                link.send(&[b"PUBLISH", &channel, message.as_bytes()], WatchReply::Event);
                 self.publishes_in_flight += 1;
                 self.next_batch_at = now.plus_ms(EVENT_BATCH_INTERVAL_MS);
             }

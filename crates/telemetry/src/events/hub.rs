@@ -48,15 +48,19 @@ pub struct OutgoingEvent {
     /// The lock that the event concerns; `None` for a system event.
     pub key: Option<LockKey>,
     pub json: String,
+    /// What the lock's own channel gets instead. Its subscribers may read only that lock.
+    pub lock_json: Option<String>,
 }
 
 impl OutgoingEvent {
-    /// The channels to publish this event on, limited to the kinds that have subscribers.
-    pub fn channels(&self, events: &EventHub) -> impl Iterator<Item = Cow<'static, [u8]>> {
+    /// The channels to publish this event on, limited to the kinds that have subscribers, each with its message.
+    pub fn messages(&self, events: &EventHub) -> impl Iterator<Item = (Cow<'static, [u8]>, &str)> {
         let key = self.key.as_ref().filter(|_| events.has_subscribers_on(ChannelKind::PerLock));
         let lock_channel = key.map(|key| [LOCK_CHANNEL_PREFIX, format!("{}:", key.db).as_bytes(), &key.name].concat());
         let all_channel = events.has_subscribers_on(ChannelKind::All).then_some(Cow::Borrowed(ALL_EVENTS_CHANNEL));
-        all_channel.into_iter().chain(lock_channel.map(Cow::Owned))
+        let lock_json = self.lock_json.as_deref().unwrap_or(&self.json);
+        let to_all = all_channel.map(|channel| (channel, &*self.json));
+        to_all.into_iter().chain(lock_channel.map(|channel| (Cow::Owned(channel), lock_json)))
     }
 }
 
@@ -215,7 +219,14 @@ impl EventHub {
         if self.has_subscribers()
             && let Some(json) = json::lock_event_json(event, &self.node)
         {
-            self.enqueue(OutgoingEvent { key: Some(event.key.clone()), json }, event.at_ms);
+            let lock_json = match event.kind {
+                LockEventKind::Deadlock { policy, .. } => {
+                    let kind = LockEventKind::Deadlock { cycle: "", policy };
+                    json::lock_event_json(&LockEvent { kind, ..*event }, &self.node)
+                }
+                _ => None,
+            };
+            self.enqueue(OutgoingEvent { key: Some(event.key.clone()), json, lock_json }, event.at_ms);
         }
     }
 
@@ -238,7 +249,11 @@ impl EventHub {
         if !self.has_subscribers() && !is_outage_event {
             return;
         }
-        let outgoing = OutgoingEvent { key: None, json: json::system_event_json(system_event, &self.node, at_ms) };
+        let outgoing = OutgoingEvent {
+            key: None,
+            json: json::system_event_json(system_event, &self.node, at_ms),
+            lock_json: None,
+        };
         if !is_outage_event || self.has_confirmed_subscribers() {
             return self.enqueue(outgoing, at_ms);
         }
@@ -278,7 +293,7 @@ impl EventHub {
         }
         if let Some((count, at_ms)) = unsent.dropped_count_and_time.take() {
             let json = json::system_event_json(&SystemEvent::Dropped { count }, &self.node, at_ms);
-            return Some(OutgoingEvent { key: None, json });
+            return Some(OutgoingEvent { key: None, json, lock_json: None });
         }
         unsent.events.pop_front()
     }

@@ -185,8 +185,8 @@ impl DeadlockCycle {
     pub fn to_aborted(&self, victim: &WaitId) -> AbortedCycle {
         let at = self.edges.iter().position(|step| step.wait.id == *victim).unwrap_or(0);
         let listed = self.edges[at..].iter().chain(&self.edges[..at]).take(MAX_LISTED_CYCLE_WAITS);
-        let key_names = listed.map(|step| step.wait.key.lock_name().into()).collect();
-        AbortedCycle { description: self.describe(victim), key_names }
+        let keys = listed.map(|step| step.wait.key.lock().into_owned()).collect();
+        AbortedCycle { description: self.describe(victim), keys }
     }
 
     /// Like [`Self::describe`], with the name that `name_of` gives to each owner on a key.

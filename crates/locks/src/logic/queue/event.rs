@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
-use lockgate_core::domain::{CallId, MonotonicTime, OwnerId, PriorityLevel};
+use lockgate_core::domain::{CallId, LockKey, MonotonicTime, OwnerId, PriorityLevel};
 use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{
     CandidateWaiter, Grant, GrantRecipient, HandOverTask, LocalGrantee, RankInput, RegisteredWaiter, ValueSpec,
@@ -43,8 +43,8 @@ pub enum Alternative {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AbortedCycle {
     pub description: String,
-    /// The names of the keys that the description has.
-    pub key_names: Vec<Arc<[u8]>>,
+    /// The keys that the description names.
+    pub keys: Vec<LockKey>,
 }
 
 /// One `LOCK.ACQUIRE` or `SET NX` request.

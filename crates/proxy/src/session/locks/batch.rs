@@ -184,8 +184,7 @@ fn finish_session_calls(
     let Some(LockReplyTarget { session_calls, callers, .. }) = targets.first() else { return };
     let pipelined = session_calls.upgrade();
     let keepalives = pipelined.as_ref().map(|pipelined| pipelined.keepalives.clone()).unwrap_or_default();
-    // Only lists of locks and `SETNX` need the authorizer, and neither is pipelined.
-    let mut context = callers.request_context(keepalives, Authorizer::Upstream);
+    let mut context = callers.request_context(keepalives);
     if let Some(client_link) = client_link {
         context.client_link = client_link;
     }

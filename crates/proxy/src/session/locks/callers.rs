@@ -24,6 +24,7 @@ pub struct LockCallers {
     pub as_client: LinkCaller,
     pub as_service: LinkCaller,
     pub event_client: Arc<EventClient>,
+    authorizer: Authorizer,
     db: Db,
     pub resp: Resp,
     link_key_version: u64,
@@ -59,6 +60,7 @@ impl LockCallers {
                 .with_abandon_check(has_left),
             as_service: router.service_caller(db),
             event_client: Arc::new(EventClient { session_id: info.id, user: auth.user().into(), label }),
+            authorizer: auth.authorizer(),
             db,
             resp,
             link_key_version: auth.link_key_version(),
@@ -67,12 +69,18 @@ impl LockCallers {
         }
     }
 
-    /// Whether the client's identity, name, database and protocol are unchanged since these handles were created.
+    /// Whether the client's identity, permissions, name, database and protocol are unchanged since these handles were created.
     pub fn is_current(&self, auth: &SessionAuth) -> bool {
-        self.link_key_version == auth.link_key_version() && self.name_version == auth.name_version()
+        let has_same_permissions = match (&self.authorizer, auth.account()) {
+            (Authorizer::Local(permissions), Some(account)) => Rc::ptr_eq(permissions, &account.permissions),
+            _ => true,
+        };
+        self.link_key_version == auth.link_key_version()
+            && self.name_version == auth.name_version()
+            && has_same_permissions
     }
 
-    pub fn request_context(&self, keepalives: KeepaliveLocks, authorizer: Authorizer) -> RequestContext {
+    pub fn request_context(&self, keepalives: KeepaliveLocks) -> RequestContext {
         let client = self.event_client.clone();
         let session_id = self.event_client.session_id;
         let user = self.event_client.user.clone();
@@ -86,7 +94,7 @@ impl LockCallers {
             client_link,
             service_link,
             keepalives,
-            authorizer,
+            authorizer: self.authorizer.clone(),
             may_see_data: true,
         }
     }
