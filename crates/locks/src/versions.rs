@@ -62,19 +62,24 @@ impl Versions {
         let Some(highest) = stored.highest.filter(|highest| *highest > version) else { return Ok(()) };
         let newer_fence = stored.last_grant.filter(|(granted, _)| *granted > version).map(|(_, fence)| fence);
         match self.retry(deadline, || self.is_holder(link, key, owner, newer_fence)).await? {
-            true => Ok(()),
-            false => Err(LockError::Superseded { key: key.clone(), version, highest }),
+            Some(true) => Ok(()),
+            Some(false) => Err(LockError::Superseded { key: key.clone(), version, highest }),
+            None => {
+                let why = "a node does not answer, and may have granted this lock to its owner";
+                Err(LockError::unavailable(why, CommandOutcome::NotRun))
+            }
         }
     }
 
-    /// A hold that began after `newer_fence`, the grant to a higher version, counts only if a client has heard of it.
+    /// A hold that began after `newer_fence`, the grant to a higher version, counts only if a client has heard of it. Returns `None` if
+    /// only a silent node could tell.
     async fn is_holder(
         &self,
         caller: &LinkCaller,
         key: &LockKey,
         owner: &OwnerId,
         newer_fence: Option<u64>,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<Option<bool>, StoreError> {
         let store = &self.node.store;
         let mut key = key.clone();
         let mut held = store.read_holder(caller, &key, true).await?;
@@ -82,24 +87,26 @@ impl Versions {
             key = key.for_holder(owner.as_bytes());
             held = store.read_holder(caller, &key, true).await?;
         }
-        let Some(held) = held else { return Ok(false) };
+        let Some(held) = held else { return Ok(Some(false)) };
         let is_owners = |hold: &LockValue| hold.owner == owner.as_bytes() && !hold.is_claim && !hold.is_provisional();
-        let Some(hold) = LockValue::parse(&held.value).filter(is_owners) else { return Ok(false) };
-        Ok(hold.is_reacquired
-            || newer_fence.is_none_or(|fence| hold.fence.0 < fence)
-            || self.is_recorded(key, &held, &hold).await)
+        let Some(hold) = LockValue::parse(&held.value).filter(is_owners) else { return Ok(Some(false)) };
+        if hold.is_reacquired || newer_fence.is_none_or(|fence| hold.fence.0 < fence) {
+            return Ok(Some(true));
+        }
+        Ok(self.is_recorded(key, &held, &hold).await)
     }
 
     /// Whether a node has recorded the hold, as it does when it reports a grant.
-    async fn is_recorded(&self, key: LockKey, held: &HeldLock, hold: &LockValue<'_>) -> bool {
+    async fn is_recorded(&self, key: LockKey, held: &HeldLock, hold: &LockValue<'_>) -> Option<bool> {
         if self.holds.table().fence(&key, self.node.clock.now()) == Some(hold.fence) {
-            return true;
+            return Some(true);
         }
         let id = HoldId::from_value(&held.value).0;
         let lock =
             LockReading { key, hold: id, left_ms: OrEmpty(held.left_ms), is_unique: true, node: hold.node.to_vec() };
         let responses = self.node.rpc.query_all(query::FindHolders { locks: vec![lock] }).await;
-        responses.values().flatten().any(|lock| lock.holder.0.is_some())
+        let is_recorded = responses.values().flatten().any(|lock| lock.holder.0.is_some());
+        (is_recorded || responses.silent_peers.is_empty()).then_some(is_recorded)
     }
 
     /// Announces the version of a call that was granted `fence`. Fails if the call is superseded.

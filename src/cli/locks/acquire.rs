@@ -135,6 +135,13 @@ impl Acquisition<'_> {
         let turns = self.invocation.take_turns(&mut connection.client)?;
         let unanswered_before = self.invocation.unanswered_count;
         let answer = self.request_unless_taken(connection, &turns);
+        // An unanswered request may have been granted by a node that crashed before it could check the version.
+        if matches!(answer, Ok(Some(Answer::Superseded(_))))
+            && unanswered_before > 0
+            && self.invocation.refusal.is_none()
+        {
+            let _ = connection.client.call(&[b"LOCK.RELEASE", self.request.name().as_bytes(), self.owner.as_bytes()]);
+        }
         if !answer.as_ref().is_err_and(is_timeout_or_disconnect) {
             self.invocation.end_turns(&mut connection.client, &turns);
         }
@@ -176,10 +183,13 @@ impl Acquisition<'_> {
         let mut words = self.request_words(if *may_poll { wait } else { blocking_time });
         words.extend((*may_poll && !wait.is_zero()).then(|| "ASYNC".to_owned()));
         self.invocation.unanswered_count += 1;
-        match client.call_until(&to_args(&words), Instant::now() + blocking_time + REPLY_TIMEOUT)? {
+        let reply = client.call_until(&to_args(&words), Instant::now() + blocking_time + REPLY_TIMEOUT);
+        let is_late = blocking_time.is_zero() && turns.may_have_expired();
+        self.invocation.has_late_request |= is_late && !matches!(reply, Ok(Value::Nil));
+        match reply? {
             Value::Nil => Ok(Some(Answer::Busy(None))),
             // The node may have taken the request for a repeat of a later invocation's, so its reply counts as lost.
-            _ if blocking_time.is_zero() && turns.may_have_expired() => Err(io::ErrorKind::TimedOut.into()),
+            _ if is_late => Err(io::ErrorKind::TimedOut.into()),
             Value::Int(0) => Ok(None),
             reply => match self.read_grant(&reply) {
                 Some(grant) => Ok(Some(grant)),

@@ -6,12 +6,12 @@
 //! its own hold by the name of its connections.
 //!
 //! That name dies with the node that has granted the lock, which is when a reply gets lost. So an invocation that has found no rival also
-//! leaves its name in a second key, the *signature*, until it has its answer. After a lost or late reply, a hold is its own only if that key
-//! still has its name: any invocation that has asked since has replaced it.
+//! leaves its name in a second key, the *signature*, until it has its answer. A hold without a name, or any after a late request, is its own only
+//! if that key still has its name: any invocation that has asked since has replaced it.
 //!
 //! The turn is set in a transaction, where no rule, freeze or statistic applies to it. A quorum refuses that without a rule, and closes the
 //! connection while its first master is down. The turn is then taken as a lock, which excludes the other form too.
-//! Such an invocation has no signature, and fails if it finds a hold without a name.
+//! Such an invocation has no signature, and fails if it finds such a hold.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -71,6 +71,8 @@ pub(super) struct Invocation<'a> {
     is_turn_a_lock: bool,
     /// The requests that may have been granted, or may still wait. Without one, every hold and wait of the owner is another's.
     pub unanswered_count: u32,
+    /// One of them may have reached its node after the turn.
+    pub has_late_request: bool,
     /// The first reason why a rival may have been missed.
     pub refusal: Option<String>,
 }
@@ -80,7 +82,16 @@ impl<'a> Invocation<'a> {
         let mut keys: Vec<&str> = keys.iter().map(String::as_str).collect();
         keys.sort_unstable();
         let name = format!("acquire-{:07x}", fastrand::u32(..1 << 28));
-        Invocation { keys, owner, has_signed: false, name, is_turn_a_lock: false, unanswered_count: 0, refusal: None }
+        Invocation {
+            keys,
+            owner,
+            has_signed: false,
+            name,
+            is_turn_a_lock: false,
+            unanswered_count: 0,
+            has_late_request: false,
+            refusal: None,
+        }
     }
 
     fn turn_key(&self, key: &str) -> String {
@@ -231,7 +242,7 @@ impl<'a> Invocation<'a> {
     fn is_own(&mut self, client: &mut BlockingClient, key: &str, entry: &Value) -> io::Result<bool> {
         match client_name(entry) {
             _ if self.unanswered_count == 0 => Ok(false),
-            Some(_) if !self.has_own_name(entry) || !self.has_signed => Ok(self.has_own_name(entry)),
+            Some(_) if !self.has_own_name(entry) || !self.has_late_request => Ok(self.has_own_name(entry)),
             // A request that was held up beyond its turn can have repeated another's hold, which then has this invocation's name.
             _ => self.has_latest_signature(client, key),
         }

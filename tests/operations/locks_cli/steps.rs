@@ -198,6 +198,30 @@ fn after_a_crash_an_invocation_does_not_take_the_hold_of_another() {
 }
 
 #[test]
+fn after_a_crash_a_superseded_invocation_frees_what_it_was_granted() {
+    let mut deployment = Deployment::start(Upstream::start(UpstreamKind::OneServer), 1, "");
+    let relay = Relay::start(deployment.nodes[0].addr());
+    let mut ann = deployment.nodes[0].wire();
+    ann.acquires("deploy", "ann");
+    let bob = start(relay.addr(), "acquire deploy --owner bob --supersede 5");
+    eventually("bob polls", || {
+        let is_waiting = ann.run("LOCK.POSITION deploy bob") == Reply::Int(1);
+        (is_waiting && ann.run("CLIENT LIST").text().contains("cmd=lock.poll")).then_some(())
+    });
+    relay.set(Direction::FromTarget, Flow::Discard);
+    deployment.restart_node(0);
+    // Version 7 has deployed, and then the node has granted bob's call and crashed.
+    let mut direct = deployment.upstream.master_mut().wire();
+    direct.call(&["SET", "lockgate:v:deploy", "7 7 1"]);
+    direct.call(&["SET", "deploy", "bob\x1f2\x1f1\x1f1\x1fcrashed:1\x1f", "PX", "600000"]);
+    relay.set_target(deployment.nodes[0].addr());
+    relay.cut();
+    relay.heal();
+    let (code, printed) = finish(bob);
+    assert_eq!((code, direct.run("EXISTS deploy")), (76, Reply::Int(0)), "{printed}");
+}
+
+#[test]
 fn a_quorum_grants_without_a_rule_and_without_its_first_master() {
     let mut deployment = Deployment::start(Upstream::start(UpstreamKind::Quorum), 1, "");
     deployment.await_grants(0);

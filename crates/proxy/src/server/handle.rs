@@ -65,8 +65,9 @@ impl ProxyHandle {
                 // An error such as `-BUSY` says nothing about the user.
                 (reply.starts_with(b"-NOPERM") || !is_error(&reply)).then(|| !is_error(&reply))
             };
-            let reads_all = shared.login_requirement.note_default_access(if has_answered { probe.await } else { None });
-            return reads_all.unwrap_or_else(|| !shared.auth_throttle.has_accepted_any());
+            let answer = if has_answered { probe.await } else { None };
+            let was_restricted = shared.login_requirement.note_default_access(answer) == Some(false);
+            return answer.unwrap_or_else(|| !was_restricted && !shared.auth_throttle.has_accepted_any());
         }
         if is_login_required != Some(false) {
             return false;

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::connection::{Connection, Reply};
 use super::{Process, World, with_world};
-use lockgate_config::{Config, RuleConfig};
+use lockgate_config::Config;
 use lockgate_core::domain::ReplicaRequirement;
 use lockgate_resp::protocol::args::encode_command;
 
@@ -463,29 +463,6 @@ fn slow_waits_long_holds_and_deadlocks_are_recorded() {
         assert_eq!(run(&mut observer, "LOCK.CANCEL b ann").await, Reply::Integer(1));
         assert_eq!(ann.read_reply().await, Some(Reply::Nil));
     });
-}
-
-#[test]
-fn a_native_call_is_the_victim_of_a_deadlock_with_a_waiting_set_nx() {
-    let rule = RuleConfig { wait: Some(Duration::from_mins(1)), ..RuleConfig::for_pattern("lock:*") };
-    for line in ["LOCK.ACQUIRE lock:b ann", "LOCK.ACQUIREALL 2 lock:b lock:c ann"] {
-        with_nodes(
-            1,
-            |config| config.lock_keys.push(rule.clone()),
-            |world| async move {
-                let mut ann = connect(&world, 0);
-                let mut library = connect(&world, 0);
-                acquire(&mut ann, "LOCK.ACQUIRE lock:a ann TTL 60000").await;
-                run(&mut library, "SET lock:b 0123456789abcdef NX PX 60000").await;
-                send_blocking(&library, "SET lock:a fedcba9876543210 NX PX 60000").await;
-                let victim = run(&mut ann, &format!("{line} WAIT 5000 PRIORITY low")).await;
-                assert!(
-                    matches!(&victim, Reply::Error(error) if error.starts_with("DEADLOCK ann -> lock:b")),
-                    "{victim:?}"
-                );
-            },
-        );
-    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::attribution::ClientAttribution;
-use super::{AuditEvent, EventClient, LockEvent, SystemEvent, WebhookOutbox, json};
+use super::{AuditEvent, EventClient, LockEvent, LockEventKind, SystemEvent, WebhookOutbox, json};
 use crate::audit::AuditLog;
 use lockgate_core::domain::LockKey;
 
@@ -374,7 +374,6 @@ impl Drop for SubscriptionGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::events::LockEventKind;
 
     fn event(key: &LockKey) -> LockEvent<'_> {
         LockEvent { kind: LockEventKind::Expired, key, owner: b"ann", fence: None, at_ms: 1, client: None }
@@ -394,7 +393,10 @@ mod tests {
         guard.subscribe(b"lockgate:events", false);
         events.emit_lock_event(&event(&key));
         let outgoing = events.take_next_event(0).expect("an event");
-        assert_eq!(outgoing.channels(&events).collect::<Vec<_>>(), [b"lockgate:events".to_vec()]);
+        assert_eq!(
+            outgoing.messages(&events).map(|(channel, _)| channel).collect::<Vec<_>>(),
+            [b"lockgate:events".to_vec()]
+        );
         drop(guard);
         events.emit_lock_event(&event(&key));
         assert_eq!((events.has_subscribers(), events.take_next_event(0)), (false, None));
@@ -418,7 +420,7 @@ mod tests {
             events.emit_lock_event(&event(&key));
             let channels: Vec<Vec<u8>> = events
                 .take_next_event(0)
-                .map(|outgoing| outgoing.channels(&events).map(Cow::into_owned).collect())
+                .map(|outgoing| outgoing.messages(&events).map(|(channel, _)| channel.into_owned()).collect())
                 .unwrap_or_default();
             let mut expected: Vec<Vec<u8>> = Vec::new();
             expected.extend(all.then(|| b"lockgate:events".to_vec()));

@@ -12,7 +12,6 @@ use futures_util::FutureExt;
 use super::callers::LockCallers;
 use super::pipelined::LockReplyTarget;
 use crate::session::backend::{CallOrder, CallTicket, Turn, WaitMode};
-use lockgate_acl::Authorizer;
 use lockgate_engine::{Batch, BatchReplies, CallOutcome, LockAnswer, LockReply, LockService, SentBatch};
 use lockgate_upstream::call::AbandonCheck;
 use lockgate_upstream::call::caller::LinkCaller;

@@ -225,7 +225,7 @@ impl LockClient {
     /// The identity and upstream callers for this session's lock requests.
     fn request_context(&mut self, conn: &Connection) -> RequestContext {
         let callers = LockCallers::get_or_refresh(&mut self.callers, &conn.client, &conn.auth);
-        callers.request_context(conn.client.keepalives.clone(), conn.auth.authorizer())
+        callers.request_context(conn.client.keepalives.clone())
     }
 
     /// The handles for sending commands to each master of a quorum.

@@ -216,12 +216,14 @@ fn a_new_node_waits_only_once_for_a_node_that_crashed_before_it() {
 #[test]
 fn a_grant_at_the_client_limit_outlives_its_node_and_its_master() {
     run_script_on(Topology::Single, false, 2, async |run: &Run, rng: &mut Rng| {
+        let mut ann = run.connect(0).expect("the node runs");
+        ann.call(&["LOCK.ACQUIRE", "before", "ann", "TTL", "1"]).await;
         ms(40_000).await;
         run.set_message_fault(0, MessageFault::ClientLimit, true);
         let key = run.upstream.keys("job").last().expect("there is one");
         let mut master_rng = rng.fork();
         let grant_and_die = async {
-            let grant = run.acquire(0, &key, "ann").await;
+            let grant = ann.call(&["LOCK.ACQUIRE", &key, "ann", "TTL", "50000"]).await;
             assert!(matches!(grant, Some(Reply::Integer(_))), "{grant:?}");
             run.apply(0, Fault::Kill, rng).await;
         };
