@@ -94,8 +94,9 @@ impl<'a> Invocation<'a> {
         }
     }
 
+    /// The hash tag keeps the key on the lock's master in a cluster, so that no other master has to be up.
     fn turn_key(&self, key: &str) -> String {
-        format!("{key}:acquiring:{}", self.owner)
+        format!("{key}:acquiring:{{{key}}}:{}", self.owner)
     }
 
     fn signature_key(&self, key: &str) -> String {
