@@ -122,7 +122,7 @@ export class Detail {
   show(told) {
     this.told = told;
     this.parts.freeze.hidden = told.frozen_by === null;
-    patch(this.parts.freeze, 'Frozen by ', h('bdi', {}, shown(told.frozen_by)), ': ', h('bdi', {}, shown(told.frozen_reason)), '. Nobody gets this lock until it is thawed.');
+    patch(this.parts.freeze, 'Frozen by ', h('bdi', {}, shown(told.frozen_by)), ': ', h('bdi', {}, shown(told.frozen_reason)), '. Until it is thawed, only calls that the freeze allows get this lock.');
     patch(this.parts.holds, isGroup(told) ? holdsTable(told) : []);
     const facts = isGroup(told)
       ? [['Mode', modeShown(told)], ['Holders', String(told.holders)], ['Longest lease left', ticking(told.ttl)]]
@@ -210,7 +210,7 @@ export class Detail {
     const waiting = told.queue.filter((waiter) => waiter.owner !== null).length;
     const holds = isGroup(told) ? told.holds : told.owners.map((owner) => ({ owner, fence: told.fence }));
     const named = (some) => (some.length === 1 ? shown(some[0].owner) : plural(some.length, 'holder'));
-    const next = told.frozen_by !== null ? 'It is frozen, so nobody gets it until it is thawed.'
+    const next = told.frozen_by !== null ? 'It is frozen, so only calls that the freeze allows get it.'
       : waiting ? `The next of ${plural(waiting, 'waiter')} gets it at once.` : 'It has no waiters.';
     const name = h('input', { name: 'operator', value: api.operator(), maxlength: 64, autocomplete: 'name' });
     const sure = await asked({

@@ -9,6 +9,7 @@ import { askToFreeze, showFreezes } from './freezes.js';
 import { draw as drawGraph } from './graph.js';
 import { HistorySearch } from './history.js';
 import { Locks, ORDERS } from './model.js';
+import { copyNameWhole } from './names.js';
 import * as panels from './panels.js';
 import { Profile } from './profile.js';
 import { readView, writeView } from './route.js';
@@ -365,6 +366,7 @@ async function selectDb(db) {
 
 function wire() {
   window.addEventListener('popstate', followUrl);
+  document.addEventListener('copy', copyNameWhole);
   for (const name of ['search', 'owner']) $(name).addEventListener('input', (event) => changeView({ [name]: event.target.value.trim() }));
   $('search').addEventListener('keydown', (event) => { if (event.key === 'ArrowDown') { event.preventDefault(); $('scroll').focus(); table.choose(0); } });
   $('db').addEventListener('change', (event) => changeView({ db: Math.max(0, Number.parseInt(event.target.value, 10) || 0) }));

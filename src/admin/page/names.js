@@ -60,3 +60,12 @@ export function sayWithEnd(element, text) {
   say(start, letters.slice(0, split).join(''));
   say(end, letters.slice(split).join(''));
 }
+
+/** Copies a selection within such a name as one line. The browser would put a line break between its two parts. */
+export function copyNameWhole(event) {
+  const selection = getSelection();
+  const [first, last] = [selection.anchorNode, selection.focusNode].map((node) => (node instanceof Element ? node : node?.parentElement)?.closest('.owner-name'));
+  if (!first || first !== last) return;
+  event.clipboardData.setData('text/plain', selection.getRangeAt(0).toString());
+  event.preventDefault();
+}

@@ -11,7 +11,7 @@ const number = (count) => count.toLocaleString('en');
 
 /** The title, field and format of each figure. */
 const COLUMNS = [
-  ['Grants', 'grants', number], ['Contended', 'contended', number], ['Refused', 'refused', number], ['Timeouts', 'timeouts', number],
+  ['Grants', 'grants', number], ['Contended', 'contended', number], ['Refused', 'refused', number], ['Not granted', 'timeouts', number],
   ['Waited', 'waited', time], ['Wait, p99', 'wait_p99', time], ['Held', 'held', time], ['Hold, p99', 'hold_p99', time],
   ['Overruns', 'overruns', number], ['Overlaps', 'overlaps', number],
 ];

@@ -331,6 +331,14 @@ const stories = {
       assert.ok(text.length > 20, text);
       assert.equal(await page.run('String(getSelection())'), text);
     };
+    const [copied, name] = await page.run(`{
+      const name = document.querySelector('#long .row:not([hidden]) .owner-name');
+      const clipboardData = new DataTransfer();
+      getSelection().selectAllChildren(name);
+      name.dispatchEvent(new ClipboardEvent('copy', { clipboardData, bubbles: true }));
+      [clipboardData.getData('text/plain'), name.textContent];
+    }`);
+    assert.equal(copied, name);
     await page.until('the queue is shown', isVisible('#queue-list .line bdi'));
     await staysSelected('#queue-list .line bdi', '#queue-list .count');
     await page.click('#long .row');
