@@ -50,6 +50,7 @@ fn a_release_through_a_node_that_has_stopped_is_no_expiry_and_that_node_is_named
     let _b = start(&server, "b", "");
     let expected = ["acquired ann", "history_start b"];
     eventually("its new history begins later", || (events(&mut wire, "job") == expected).then_some(()));
+    assert_eq!(wire.run("LOCK.PROFILE").items()[0].field("missing_nodes").items(), [Reply::bulk("b")]);
 }
 
 #[test]
@@ -108,6 +109,29 @@ fn an_overlap_is_found_on_a_counted_lock_and_after_a_restart_with_an_audit_log()
             assert_eq!(late.maybe_field("other_owner"), (expected == "overlap").then(|| Reply::bulk("bob")), "{key}");
         }
     }
+}
+
+#[test]
+fn a_release_that_only_an_absent_nodes_audit_log_has_makes_no_overlap() {
+    let server = RedisServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let start_node = |id: &str| start(&server, id, &format!("audit.file = {:?}", folder.path().join(id)));
+    let nodes = ["a", "b"].map(start_node);
+    await_discovery(&nodes);
+    nodes[0].wire().run("LOCK.ACQUIRE job ann TTL 60000").int();
+    assert_eq!(nodes[1].wire().run("LOCK.RELEASE job ann"), Reply::Int(1));
+    nodes.into_iter().for_each(stop);
+    let node = start_node("a");
+    let mut wire = node.wire();
+    wire.run("LOCK.ACQUIRE job bob TTL 600000 WAIT 60000").int();
+    assert_eq!(wire.run("LOCK.RELEASE job ann"), Reply::Int(0));
+    // Late calls are judged in order.
+    wire.run("LOCK.ACQUIRE late ann TTL 1000").int();
+    wire.run("LOCK.ACQUIRE late bob WAIT 60000").int();
+    wire.run("LOCK.RELEASE late ann");
+    let overlap = "overlap ann".to_owned();
+    eventually("a real overlap is shown", || events(&mut wire, "late").contains(&overlap).then_some(()));
+    assert!(!events(&mut wire, "job").contains(&overlap));
 }
 
 #[test]

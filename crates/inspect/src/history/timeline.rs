@@ -157,6 +157,9 @@ impl Overrun<'_> {
     }
 }
 
+/// A grant is logged a little after its lease has begun.
+const LOGGED_LEASE_TOLERANCE_US: u64 = 250_000;
+
 /// Finds the latest hold of `owner` in `timeline`, which is newest first, if that has expired, or another was granted before anyone ended
 /// it. `None` also if its overrun is already recorded.
 pub fn find_overrun<'a>(timeline: &'a [HistoryEntry], owner: &[u8]) -> Option<Overrun<'a>> {
@@ -179,7 +182,10 @@ pub fn find_overrun<'a>(timeline: &'a [HistoryEntry], owner: &[u8]) -> Option<Ov
     let other = find_grant_beyond_limit(timeline, at).or_else(|| timeline[..at].iter().rfind(is_rival));
     let ended_at_us = match last_event.kind {
         HistoryKind::Expired => last_event.at_us,
-        HistoryKind::Acquired => other?.at_us,
+        // A hold that has ended within its lease was released, through a node whose record is not at hand.
+        HistoryKind::Acquired => Some(other?.at_us).filter(|at_us| {
+            last_event.lease_end_us.is_none_or(|end_us| end_us <= at_us.saturating_add(LOGGED_LEASE_TOLERANCE_US))
+        })?,
         _ => return None,
     };
     let other = other.map(|grant| OtherHolder { owner: grant.owner.clone(), client: grant.client.clone() });

@@ -1,5 +1,6 @@
 //! Lets a query on many keys answer in part while a master of a cluster is down, or a node does not answer.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lockgate_node::clock::Clock;
@@ -35,7 +36,7 @@ pub(super) async fn read_unless_down<T>(
 /// Adds the field `missing_nodes` to a map that lacks the part of `nodes`.
 pub(super) fn name_missing_nodes(mut reply: LockReply, nodes: &[Arc<str>]) -> LockReply {
     if let (LockReply::Map(fields), [_, ..]) = (&mut reply, nodes) {
-        fields.push(("missing_nodes", array(nodes.iter().map(|node| bulk(&**node)))));
+        fields.push(("missing_nodes", array(BTreeSet::from_iter(nodes).into_iter().map(|node| bulk(&**node)))));
     }
     reply
 }

@@ -486,10 +486,9 @@ impl PeerRoster {
         self.ended_runs.iter().filter(move |run| now < run.ended_at.plus_ms(DEAD_PEER_RETENTION_MS))
     }
 
-    /// The nodes that have recently stopped or died, and have not returned.
+    /// The nodes that have recently stopped or died. One that has returned has lost what it had counted.
     pub fn departed_peers(&self, now: MonotonicTime) -> Vec<Arc<str>> {
-        let departed = self.ended_runs(now).map(|run| &run.id).filter(|id| !self.peers.contains_key(*id));
-        departed.cloned().collect::<BTreeSet<_>>().into_iter().collect()
+        self.ended_runs(now).map(|run| run.id.clone()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     fn record_ended_run(&mut self, id: &str, has_said_goodbye: bool, ended_at: MonotonicTime) {
