@@ -337,6 +337,22 @@ fn a_users_stream_has_only_its_events_and_ends_with_its_password() {
 }
 
 #[test]
+fn a_wait_for_any_lock_is_one_waiter_on_the_page_of_each_node() {
+    let teams = Teams::start(true);
+    let mut root = teams.login(0, "root");
+    root.run("LOCK.ACQUIREALL 3 orders:1 orders:2 orders:3 ann TTL 600000");
+    let _waiters = [0, 1].map(|node| {
+        let mut waiter = teams.login(node, "orders");
+        waiter.ask_line(&format!("LOCK.ACQUIREANY 3 orders:1 orders:2 orders:3 job-{node} WAIT 600000"));
+        waiter
+    });
+    eventually("both wait", || (root.run("LOCK.QUEUE orders:3").items().len() == 2).then_some(()));
+    for user in ["root", "orders"] {
+        assert_eq!(teams.ask(user, "GET", "/api/queue-status").json()["queue_depth"], 2, "{user}");
+    }
+}
+
+#[test]
 fn a_waiting_request_ends_with_its_user() {
     for teams in [true, false].map(Teams::start) {
         let mut root = teams.login(0, "root");

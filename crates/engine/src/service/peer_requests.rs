@@ -55,6 +55,9 @@ impl LockService {
             R::WaitNotices { notices } => locks.on_wait_notices(notices),
             R::CountWaiters { key } => origin.respond::<query::CountWaiters>(inspection.local_waiters.count(&key)),
             R::ListQueues { max } => origin.respond::<query::ListQueues>(inspection.waiter_counts.queues_for_peer(max)),
+            R::CountAlternatives => {
+                origin.respond::<query::CountAlternatives>(inspection.waiter_counts.alternatives_for_peer())
+            }
             R::ListLongestWaits { max } => {
                 origin.respond::<query::ListLongestWaits>(inspection.waiter_counts.longest_waits_for_peer(max))
             }

@@ -129,6 +129,11 @@ impl LocalWaiters {
         count.unwrap_or(0) as u64
     }
 
+    /// The keys with waiters that belong to a `LOCK.ACQUIREANY` that another key counts, and how many those are.
+    pub fn count_alternatives(&self) -> Vec<(LockKey, u64)> {
+        self.wait_queues.count_alternatives(self.node.clock.now())
+    }
+
     /// The number of waiters for all keys, and the longest wait of a key's first waiter, in ms.
     pub fn totals(&self) -> (u64, u64) {
         let queued = self.wait_queues.count_waits(self.node.clock.now());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use lockgate_core::domain::{FastMap, LockKey};
 use lockgate_locks::wait_queues::longest_queues;
 use lockgate_node::peers::response::QueueCount;
-use lockgate_node::peers::{PeerRpc, RPC_RESPONSE_BYTES_MAX, Rows, query, take_up_to_bytes};
+use lockgate_node::peers::{PeerRpc, RPC_RESPONSE_BYTES_MAX, RPC_TIMEOUT, Rows, RpcResponses, query, take_up_to_bytes};
 use lockgate_node::reply::{LockReply, integer};
 
 use super::local_waiters::LocalWaiters;
@@ -17,7 +17,9 @@ pub struct QueueLengths {
     pub waiters_by_key: Vec<(LockKey, u64)>,
     /// How many of a key's waiters are standbys, if any are.
     pub standbys_by_key: FastMap<LockKey, u64>,
-    /// Without the standbys.
+    /// How many belong to a `LOCK.ACQUIREANY` that another key counts.
+    alternatives_by_key: FastMap<LockKey, u64>,
+    /// Without the standbys, and with each call once.
     pub total_waiters: u64,
     /// The peers that did not answer. Their waiters are not counted.
     pub silent_peers: Vec<Arc<str>>,
@@ -28,7 +30,9 @@ impl QueueLengths {
         self.waiters_by_key.retain(|(key, _)| is_kept(key));
         self.standbys_by_key.retain(|key, _| is_kept(key));
         let waiters = self.waiters_by_key.iter().fold(0, |sum: u64, (_, count)| sum.saturating_add(*count));
-        self.total_waiters = waiters.saturating_sub(self.total_standbys());
+        self.alternatives_by_key.retain(|key, _| is_kept(key));
+        self.total_waiters =
+            waiters.saturating_sub(self.total_standbys() + self.alternatives_by_key.values().sum::<u64>());
     }
 
     pub fn total_standbys(&self) -> u64 {
@@ -63,14 +67,34 @@ impl WaiterCounts {
         };
         let queues = merge_numbers(local.into_iter().collect(), remote(false), u64::saturating_add);
         let standbys_by_key = merge_numbers(local_standbys, remote(true), u64::saturating_add);
-        let counted = |(key, count): (&LockKey, &u64)| count.saturating_sub(*standbys_by_key.get(key).unwrap_or(&0));
+        let alternatives_by_key = self.count_alternatives(&responses).await;
+        let counted = |(key, count): (&LockKey, &u64)| {
+            let uncounted = [&standbys_by_key, &alternatives_by_key].map(|counts| counts.get(key).unwrap_or(&0));
+            uncounted.into_iter().fold(*count, |count, uncounted| count.saturating_sub(*uncounted))
+        };
         let total_waiters = queues.iter().map(counted).fold(0, u64::saturating_add);
         QueueLengths {
             waiters_by_key: longest_queues(queues.into_iter().collect(), max),
             standbys_by_key,
+            alternatives_by_key,
             total_waiters,
             silent_peers: responses.silent_peers,
         }
+    }
+
+    /// Asks only the peers that have listed several `queues`.
+    async fn count_alternatives(&self, queues: &RpcResponses<Rows<QueueCount>>) -> FastMap<LockKey, u64> {
+        let peers = queues.received.iter().filter(|(_, rows)| rows.0.len() > 1).map(|(node, _)| node.clone());
+        let responses = match Vec::from_iter(peers) {
+            peers if peers.is_empty() => RpcResponses::default(),
+            peers => self.rpc.query_nodes(RPC_TIMEOUT, peers, query::CountAlternatives {}).await,
+        };
+        let remote = responses.received.into_iter().flat_map(|(_, rows)| rows.0);
+        merge_numbers(self.local_waiters.count_alternatives().into_iter().collect(), remote, u64::saturating_add)
+    }
+
+    pub fn alternatives_for_peer(&self) -> Rows<(LockKey, u64)> {
+        Rows(fit_into_response(longest_queues(self.local_waiters.count_alternatives(), RPC_LIST_ENTRIES_MAX)))
     }
 
     /// Up to `max` keys with the longest wait for each on any node, in ms, longest first.

@@ -513,6 +513,16 @@ impl WaitQueues {
         (count, longest_ms)
     }
 
+    /// The keys with waits that [`Self::count_waits`] charges to another key, and how many those are.
+    pub fn count_alternatives(&self, now: MonotonicTime) -> Vec<(LockKey, u64)> {
+        let mut counts = Vec::new();
+        self.for_each_queue(&mut |key, queue| {
+            let count = queue.counted_waits_ms(now).count() - queue.charged_waits(now).count();
+            counts.extend((count > 0).then(|| (key.clone(), count as u64)));
+        });
+        counts
+    }
+
     pub fn waiter_positions(&self) -> Vec<WaiterPosition> {
         let mut all = Vec::new();
         self.for_each_queue(&mut |key, queue| {

@@ -139,6 +139,8 @@ requests! {
     "waiters" => CountWaiters { [key: LockKey] } -> u64,
     /// Asks for up to `max` keys that have waiters, with their waiter counts, and how many of those are standbys.
     "queues" => ListQueues { max: usize } -> Rows<response::QueueCount>,
+    /// Asks for how many waiters of each key belong to a `LOCK.ACQUIREANY` that another key counts.
+    "alternatives" => CountAlternatives -> Rows<(LockKey, u64)>,
     /// Asks for up to `max` keys that have waiters, with the longest wait for each in ms.
     "long_waits" => ListLongestWaits { max: usize } -> Rows<(LockKey, u64)>,
     /// Asks for the rank of an owner's waiter. The response is empty if there is no such waiter.

@@ -139,6 +139,7 @@ fn requests_about_recovery_and_inspection_keep_their_wire_form() {
     pin("history|3|k|5|6", ReadHistory { key: key(), count: 5, until_us: Some(6), since_us: None });
     pin("history|3|k|5|6|4", ReadHistory { key: key(), count: 5, until_us: Some(6), since_us: Some(4) });
     pin("lock_names|3||7|5", ListLockNames { db: 3, cursor: 7, max: 5 });
+    pin("alternatives|0|", CountAlternatives);
     pin("long_waits|0||5", ListLongestWaits { max: 5 });
     let search =
         |owner| HistorySearch { is_glob: true, since_ms: 5, until_ms: 6, count: 7, owner, is_owner_pattern: None };
