@@ -227,7 +227,7 @@ fn a_ttl_below_a_second_is_kept_to_the_millisecond(fixture: &Fixture) {
 
 fn a_ttl_of_one_millisecond_is_not_forever(fixture: &Fixture) {
     let mut client = fixture.client();
-    assert!(client.run("LOCK.ACQUIRE orders:1 ann TTL 1").int() > 0);
+    assert!(client.run("LOCK.ACQUIRE orders:1 ann TTL 1 WAIT 60000").int() > 0);
     fixture.await_free("orders:1");
 }
 

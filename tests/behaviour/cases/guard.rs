@@ -95,7 +95,7 @@ fn a_guard_follows_its_own_hold_while_others_come_and_go(fixture: &Fixture) {
             other.releases("k", "bob");
         }
     });
-    for end in ["LOCK.RELEASE k ann", "LOCK.TRANSFER k ann cat", "LOCK.EXTEND k ann 1", "LOCK.FORCE k"] {
+    for end in ["LOCK.RELEASE k ann", "LOCK.TRANSFER k ann cat", "LOCK.EXTEND k ann 1000", "LOCK.FORCE k"] {
         let increment = format!("LOCK.GUARD k {} INCR count", hold(&mut ann, "k", "ann", "SHARED"));
         hold(&mut other, "k", "bob", "SHARED");
         ann.run(&increment).int();

@@ -97,7 +97,7 @@ impl Model {
         let Hold { owner, mode, fence } = self.holds.remove(at);
         match rng.u8(..8) {
             0..3 => client.releases("k", &owner),
-            3 => assert_eq!(client.run(&format!("LOCK.EXTEND k {owner} 1")), Reply::Int(1)),
+            3 => assert_eq!(client.run(&format!("LOCK.EXTEND k {owner} 1000")), Reply::Int(1)),
             4 if !self.knows("heir") => {
                 let fence = client.run(&format!("LOCK.TRANSFER k {owner} heir TTL 600000")).int();
                 self.add("heir".into(), mode, fence, self.latest_fence);

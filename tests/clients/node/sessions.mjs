@@ -80,7 +80,8 @@ function describe(error) {
     if (error instanceof AggregateError) return error.errors.map(describe).join("\t");
     // ioredis throws only the `EXECABORT` of a transaction, and attaches the errors that have caused it.
     if (error.previousErrors?.length > 0) return error.previousErrors.map(describe).join("\t");
-    return `${error.constructor.name}: ${error.message.replaceAll("\n", " ")}`;
+    const cause = error.lastNodeError ? ` Cause: ${error.lastNodeError.message}` : "";
+    return `${error.constructor.name}: ${error.message}${cause}`.replaceAll("\n", " ");
 }
 
 for await (const line of createInterface({ input: process.stdin })) {

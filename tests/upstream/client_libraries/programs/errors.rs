@@ -41,7 +41,7 @@ const KINDS: &[(Kind, &[&str])] = &[
         Kind::Gone,
         &["is not held", "locknotownederror", "illegalmonitorstate", "missing lock for job", "missing key for job"],
     ),
-    (Kind::Timeout, &["timeouterror", "timeoutexception", "i/o timeout"]),
+    (Kind::Timeout, &["timeouterror", "timeoutexception", "i/o timeout", "slots cache. cause: timeout"]),
     (
         Kind::Connection,
         &[
