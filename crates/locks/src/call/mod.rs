@@ -9,6 +9,7 @@ pub mod acquire_any;
 mod admission;
 mod asynchronous;
 mod attempt;
+mod disclosure;
 mod grants;
 mod ids;
 mod import;

@@ -22,6 +22,7 @@ use lockgate_resp::commands::lock_args::AcquireArgs;
 use lockgate_store::{AcquireAttempt, AcquireScriptReply, ScriptReply, StoreError};
 
 use super::attempt::{Attempt, AttemptRefusal, AttemptResult};
+use super::disclosure::disclose;
 use super::grants::{GrantRecorder, ObservedGrant};
 use super::ids::CallIdGenerator;
 use super::requester::Requester;
@@ -32,7 +33,7 @@ use super::unreported::GrantOrigin;
 use super::wait_state::{CallLimits, SuspendedWaiter, WaitState};
 use crate::confirmation::{LeaseConfirmation, UNCONFIRMED_RETRY_INTERVAL_MS};
 use crate::context::RequestContext;
-use crate::deadlock::{DeadlockDetector, disclose};
+use crate::deadlock::DeadlockDetector;
 use crate::events::{self, EventStream, WaitingClient};
 use crate::holds::{Holds, KeepaliveRegistry, LeaseOutcome};
 use crate::logic::queue::{AcquireRequest, AcquireResult, Event, GrantInput, Principal};

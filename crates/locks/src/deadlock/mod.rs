@@ -4,10 +4,8 @@
 //! The graph is only a hint, because its holders come from earlier reads of the keys. Before a call is aborted, every wait in the cycle is
 //! verified on its node and every key is read, twice.
 
-mod disclosure;
 mod search;
 
-pub use disclosure::disclose;
 pub use search::DeadlockSearch;
 
 use std::sync::Arc;
