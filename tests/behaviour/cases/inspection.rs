@@ -469,27 +469,30 @@ fn the_events_of_all_nodes_are_listed_newest_first(fixture: &Fixture) {
     }
 }
 
-/// A node counts a lease from the reply to its grant, so it learns of an expiry a little after Redis.
+/// A node counts a lease from the reply to its grant, and lists no expiry if the next grant comes well before that end.
 #[track_caller]
-fn await_events(client: &mut Client, key: &str, expected: [&str; 3]) {
-    let listed = eventually("the expiry is listed", || Some(events(client, key)).filter(|listed| listed.len() > 2));
-    assert_eq!(listed, expected);
+fn await_expiry(client: &mut Client, key: &str) {
+    eventually("the expiry is listed", || {
+        events(client, key).iter().any(|event| event.starts_with("expired")).then_some(())
+    });
 }
 
 fn a_lease_that_ends_without_a_release_is_listed_as_expired(fixture: &Fixture) {
     let mut ann = fixture.node(0).client();
     let mut bob = fixture.node(1).client();
     ann.run("LOCK.ACQUIRE k ann TTL 400");
+    await_expiry(&mut bob, "k");
     bob.run("LOCK.ACQUIRE k bob TTL 60000 WAIT 60000");
-    await_events(&mut bob, "k", ["acquired ann n0", "expired ann n0", "acquired bob n1"]);
+    assert_eq!(events(&mut bob, "k"), ["acquired ann n0", "expired ann n0", "acquired bob n1"]);
     assert_eq!(bob.run("LOCK.HISTORY k").items()[1].field("client"), address(&ann));
 }
 
 fn a_library_lock_that_ends_without_a_release_is_listed_as_expired(fixture: &Fixture) {
     let [mut ann, mut bob] = fixture.nodes().map(|node| node.client());
     ann.run("SET lock:1 a NX PX 20");
+    await_expiry(&mut bob, "lock:1");
     eventually("the lease ends", || (ann.run("SET lock:1 b NX PX 60000") != Reply::Nil).then_some(()));
-    await_events(&mut bob, "lock:1", ["acquired a n0", "expired a n0", "acquired b n0"]);
+    assert_eq!(events(&mut bob, "lock:1"), ["acquired a n0", "expired a n0", "acquired b n0"]);
 }
 
 fn the_release_of_a_library_is_listed_whichever_node_it_uses(fixture: &Fixture) {
