@@ -489,7 +489,7 @@ fn a_lease_that_ends_without_a_release_is_listed_as_expired(fixture: &Fixture) {
 
 fn a_library_lock_that_ends_without_a_release_is_listed_as_expired(fixture: &Fixture) {
     let [mut ann, mut bob] = fixture.nodes().map(|node| node.client());
-    ann.run("SET lock:1 a NX PX 20");
+    ann.run("SET lock:1 a NX PX 400");
     await_expiry(&mut bob, "lock:1");
     eventually("the lease ends", || (ann.run("SET lock:1 b NX PX 60000") != Reply::Nil).then_some(()));
     assert_eq!(events(&mut bob, "lock:1"), ["acquired a n0", "expired a n0", "acquired b n0"]);
