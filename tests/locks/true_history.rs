@@ -51,6 +51,7 @@ fn a_release_through_a_node_that_has_stopped_is_no_expiry_and_that_node_is_named
     let expected = ["acquired ann", "history_start b"];
     eventually("its new history begins later", || (events(&mut wire, "job") == expected).then_some(()));
     assert_eq!(wire.run("LOCK.PROFILE").items()[0].field("missing_nodes").items(), [Reply::bulk("b")]);
+    eventually("it is not taken for silent", || wire.run("LOCK.DEADLOCKS").items().is_empty().then_some(()));
 }
 
 #[test]

@@ -108,7 +108,9 @@ impl DeadlockReports<'_> {
             retain_readable(ctx, &mut own, |(_, names)| &names.0).await?;
             (own.into_iter().map(|(past, _)| past).collect(), responses.silent_peers)
         };
-        missing.extend(self.node.membership.roster().departed_peers(self.node.clock.now()));
+        let departed = self.node.membership.roster().departed_peers(self.node.clock.now());
+        // `status` takes a running node that is named here for a silent one.
+        missing.extend(departed.into_iter().filter(|id| !self.node.membership.is_live_peer(id)));
         deadlocks.sort_by_key(|deadlock| Reverse(deadlock.at_ms));
         let row =
             |past: &PastDeadlock| [integer(past.at_ms), bulk(&past.cycle), bulk(&past.victim), bulk(&past.policy)];
