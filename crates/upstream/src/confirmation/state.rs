@@ -167,9 +167,12 @@ impl ConfirmationState {
         }
     }
 
-    /// Silent peers count until every master has been confirmed without them. Only that shows that this node is not the one cut off.
+    /// Silent peers count until every master has been confirmed without them. Only that shows that this node is not the one cut off. If it
+    /// was, they count until no reply can come from its former master.
     fn update_requirement(&mut self, peers: Peers, now: MonotonicTime) {
-        let is_confirmed_since = |since| self.shards.iter().all(|known| known.shard.confirmed_at() >= Some(since));
+        let is_confirmed_since = |since| {
+            self.shards.iter().all(|known| known.shard.confirmed_at() >= Some(since) && known.usable_from <= now)
+        };
         (self.is_required, self.peers_silent_since) = match (peers, self.peers_silent_since) {
             (Peers::Live, _) => (true, None),
             (Peers::Silent, None) if self.is_required => (true, Some(now)),
@@ -370,6 +373,15 @@ mod tests {
         assert_eq!(node.run(5000), Verdict::Refused, "the roster has only forgotten them");
         node.majority_names(1);
         assert_eq!((node.run(5000), node.state.servers()), (Verdict::Confirmed, vec![]));
+    }
+
+    #[test]
+    fn a_node_that_returns_from_a_partition_acknowledges_no_late_reply_before_it_hears_its_peers() {
+        let mut node = Node::with_peers();
+        node.peers = Peers::Silent;
+        assert_eq!(node.run(5000), Verdict::Refused);
+        node.majority_names(2);
+        assert_eq!([100, 400, 100].map(|ms| node.run(ms)), [Verdict::Refused, Verdict::Refused, Verdict::Confirmed]);
     }
 
     #[test]
