@@ -29,3 +29,17 @@ fn a_script_without_writes_does_not_wait_for_the_end_of_a_pause() {
         assert_eq!(pauser.run("CLIENT UNPAUSE"), ok());
     }
 }
+
+/// The lease loses time between the reads around a slow script, which is no sign of a write.
+#[test]
+fn a_slow_script_without_writes_does_not_wait_either() {
+    const SLOW: &str = "#!lua flags=no-writes\n\
+        local function now() local time = redis.call('time') return time[1] * 1000 + time[2] / 1000 end \
+        local start = now() while now() < start + 200 do end return redis.call('get', KEYS[1])";
+    let fixture = two_nodes("lock_keys = [{ match = 'lock:*' }]");
+    let mut client = fixture.client(0);
+    assert_eq!(client.run(&set_nx("lock:1", "first")), ok());
+    assert_eq!(client.run("CLIENT PAUSE 600000 WRITE"), ok());
+    assert_eq!(Reply::parse(&client.call(&["EVAL", SLOW, "1", "lock:1"])), Reply::bulk(token("first")));
+    assert_eq!(client.run("CLIENT UNPAUSE"), ok());
+}

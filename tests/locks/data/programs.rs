@@ -1,12 +1,20 @@
 //! Published clients and applications through two nodes, with faults. The scripts start their own servers; see `tests/clients/python/harm/README.md`.
 
+use std::process::Stdio;
+
 use super::*;
 
 #[track_caller]
 fn run_script(file: &str, arguments: &[&str]) {
     let mut command = tools::client_script(file);
-    let status = command.arg("--lockgate").arg(tools::binary()).args(arguments).status().unwrap();
-    assert!(status.success(), "{command:?} ended with {status}");
+    let output =
+        command.arg("--lockgate").arg(tools::binary()).args(arguments).stderr(Stdio::inherit()).output().unwrap();
+    assert!(
+        output.status.success(),
+        "{command:?} ended with {}:\n{}",
+        output.status,
+        String::from_utf8_lossy(&output.stdout)
+    );
 }
 
 fn check_harm(scenario: &str) {

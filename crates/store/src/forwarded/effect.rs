@@ -14,8 +14,8 @@ use crate::error::Result;
 use crate::lease_registry::{LeaseRegistry, Receipt};
 use crate::recovery::{KeyContent, ReadForm};
 
-/// If a lease has lost more than this between the reads around a command, the command may have shortened it.
-const READ_GAP_MAX_MS: u64 = 100;
+/// If a lease has lost this much more than the time between the reads around a command, the command may have shortened it.
+const LEASE_TOLERANCE_MS: u64 = 100;
 
 /// What shows that a command has taken or renewed a library's lock. A mask has a bit for each of the command's tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -161,6 +161,8 @@ pub struct WriteEffect {
     pub set_lease_ms: Option<u64>,
     /// That lease ends before the one that the lock had.
     pub is_shortened: bool,
+    /// The most time that has passed between the two reads, unless they were sent together.
+    pub(super) read_gap_ms: u64,
 }
 
 impl WriteEffect {
@@ -177,7 +179,7 @@ impl WriteEffect {
 
     fn is_unchanged(&self) -> bool {
         let left_ms = |read: &Option<KeyProbe>| read.as_ref().and_then(|read| read.left_ms).unwrap_or(0);
-        self.has_same_value() && left_ms(&self.before) <= left_ms(&self.after) + READ_GAP_MAX_MS
+        self.has_same_value() && left_ms(&self.before) <= left_ms(&self.after) + self.read_gap_ms + LEASE_TOLERANCE_MS
     }
 
     /// Drops the reads that have mistaken a hash or sorted set for a string. The numbered read and the node's lease show its holders.
@@ -198,10 +200,11 @@ impl ObservedWrite {
 
     /// What the reads without a number show about each key.
     pub(super) fn parse_probes(&self, before: ReadReplies, after: ReadReplies) -> Vec<WriteEffect> {
-        let mut before = before.0.into_iter();
-        let mut after = after.0.into_iter();
+        let read_gap_ms = before.sent_at.map_or(0, |at| u64::try_from(at.elapsed().as_millis()).unwrap_or(0));
+        let mut before = before.replies.into_iter();
+        let mut after = after.replies.into_iter();
         let parse = |key: &ObservedKey| {
-            let mut effect = WriteEffect::default();
+            let mut effect = WriteEffect { read_gap_ms, ..WriteEffect::default() };
             effect.before = key.before.parse(&self.tokens, &mut before, &mut effect.denial);
             effect.after = key.probe_after().parse(&self.tokens, &mut after, &mut effect.denial);
             effect

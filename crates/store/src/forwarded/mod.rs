@@ -221,7 +221,9 @@ impl Collector {
             let collector = self.begin_part();
             let on_replies = move |replies: CollectedReplies<'_>| {
                 let mut raw = if let CollectedReplies::Complete(raw) = replies { raw } else { &[] };
-                side(&mut collector.replies.borrow_mut()).0.extend((0..count).map(|_| Reply::parse_next(&mut raw)));
+                side(&mut collector.replies.borrow_mut())
+                    .replies
+                    .extend((0..count).map(|_| Reply::parse_next(&mut raw)));
                 collector.finish_part();
             };
             self.link.send_own(&requests, count as u32, Box::new(on_replies));

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use lockgate_core::fair::{KeyKind, KeyProbe, TOKEN_BYTES_MAX};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_upstream::call::caller::LinkCaller;
+use tokio::time::Instant;
 
 use crate::error::ErrorKind;
 use crate::probe::{NO_WRITES_PROBE_SCRIPT, PROBE_SCRIPT, encode_probe, parse_probe_reply};
@@ -26,7 +27,11 @@ pub enum KeyRead {
 
 /// The replies to the reads on one side of the command. One that is missing is `None`.
 #[derive(Default)]
-pub struct ReadReplies(pub(super) Vec<Option<Reply>>);
+pub struct ReadReplies {
+    pub(super) replies: Vec<Option<Reply>>,
+    /// `None` if the reads were sent together with the command.
+    pub(super) sent_at: Option<Instant>,
+}
 
 /// A bit for each of `tokens` that `is_stored` selects.
 pub(super) fn token_mask(tokens: &[Arc<[u8]>], is_stored: impl Fn(&[u8]) -> bool) -> u32 {
@@ -108,8 +113,9 @@ impl KeyRead {
 
 /// Sends each command of `requests` through `caller`.
 pub(super) async fn read_separately(mut requests: &[u8], caller: &LinkCaller) -> ReadReplies {
+    let sent_at = Some(Instant::now());
     let calls = std::iter::from_fn(|| split_first_command(&mut requests)).map(|request| caller.call(request.to_vec()));
-    ReadReplies(join_all(calls).await.into_iter().map(|raw| Reply::parse(&raw.ok()?)).collect())
+    ReadReplies { replies: join_all(calls).await.into_iter().map(|raw| Reply::parse(&raw.ok()?)).collect(), sent_at }
 }
 
 fn split_first_command<'a>(requests: &mut &'a [u8]) -> Option<&'a [u8]> {
