@@ -64,6 +64,11 @@ def _library_locks(tag: str) -> list[list[Command]]:
     return [list(takes), list(releases)]
 
 
+def _whole_sections(tag: str) -> list[Step]:
+    takes, releases = _library_locks(tag)
+    return [write(*(command for at in range(0, len(takes), 2) for command in (*takes[at : at + 2], *releases[at : at + 2])))]
+
+
 def _sessions(tag: str) -> list[Step]:
     key = f"session:{tag}"
     return one_by_one(("HSET", key, "user", "ann", "cart", VALUE), ("EXPIRE", key, 3600), ("HGETALL", key), ("DEL", key))
@@ -71,6 +76,10 @@ def _sessions(tag: str) -> list[Step]:
 
 def _cache(tag: str) -> list[Step]:
     return one_by_one(("SET", f"cache:{tag}", VALUE, "EX", 60), ("GET", f"cache:{tag}"))
+
+
+def _named_connection(tag: str) -> list[Step]:
+    return [*one_by_one(("HELLO", 3), ("CLIENT", "SETNAME", "web"), ("SELECT", 0)), *_cache(tag)]
 
 
 KINDS = [
@@ -95,6 +104,8 @@ KINDS = [
     Kind("with client-side caching", lambda tag: one_by_one(("GET", f"config:{tag}")), 0.9,
          lambda _: one_by_one(("HELLO", 3), ("CLIENT", "TRACKING", "ON"))),
     Kind("20 library locks and their data", lambda tag: [write(*commands) for commands in _library_locks(tag)], 0.9),
+    Kind("the same in one write", _whole_sections, 0.8),
     Kind("the same locks, command by command", lambda tag: [write(command) for commands in _library_locks(tag) for command in commands], 0.9),
     Kind("a connection for each request", _cache, reconnects=True),
+    Kind("the same with `HELLO` and a name", _named_connection, 0.9, reconnects=True),
 ]

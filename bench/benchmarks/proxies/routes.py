@@ -47,6 +47,7 @@ class Routes:
             ports = [Program(cleanup, [driver_path("traffic"), "relay", "{port}", port, DISTANCE_MS], {}).port for port in ports]
             for master, port in zip(self.upstream.masters, ports, strict=True):
                 master.run("CONFIG", "SET", "cluster-announce-port", port)
+        self.direct_ports = ports
         login = f"{USER}:{PASSWORD}@" if place.has_passwords else ""
         url = f"redis{'-cluster' if place.is_cluster else ''}://{login}{','.join(f'{HOST}:{port}' for port in ports)}"
         self._nodes = [Node(cleanup, options.binary, url, CONFIG, FAIR) for _ in range(2)]

@@ -1,4 +1,5 @@
-// The Go driver of the lock library tests. python/lock_libraries/driver.py describes the line protocol. With --sessions, see sessions.go.
+// The Go driver of the lock library tests. python/lock_libraries/driver.py describes the line protocol. With --sessions, see sessions.go,
+// and with --tasks, tasks.go.
 package main
 
 import (
@@ -24,6 +25,10 @@ var stdout = log.New(os.Stdout, "", 0)
 func main() {
 	if slices.Contains(os.Args[1:], "--versions") {
 		printVersions()
+		return
+	}
+	if len(os.Args) > 1 && os.Args[1] == "--tasks" {
+		runTasks(os.Args[2:])
 		return
 	}
 	hasSessions := slices.Contains(os.Args[1:], "--sessions")
