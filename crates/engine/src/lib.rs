@@ -19,7 +19,7 @@ pub use lockgate_inspect::stats::DurationHistogram;
 pub use lockgate_inspect::stats::{ShadowCounts, ShadowModeEstimator, ShadowedSetNx};
 pub use lockgate_libraries::fair::{FairStatus, LockScriptCall};
 pub use lockgate_libraries::forwarded::{
-    AdmissionCallers, Observation, SentWrite, WriteCommand, WriteObserver, WritePlan, WriteSource,
+    AdmissionCallers, LockUse, Observation, SentWrite, WriteCommand, WriteObserver, WritePlan, WriteSource,
 };
 pub use lockgate_libraries::logic::detection::Families;
 pub use lockgate_libraries::quorum_writes::QuorumWrites;

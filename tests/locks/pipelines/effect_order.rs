@@ -1,7 +1,11 @@
-//! In a cluster, a lock call takes effect after the commands on data before it, and before those behind it, although one master is slow.
+//! In a cluster, an acquire takes effect before the commands on data behind it, and a release after those before it, although one master is
+//! slow. Nothing else waits, except on one key.
 
 use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, command, eventually};
 
+use super::normalize;
+
+const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n";
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 const RELEASE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
@@ -19,6 +23,7 @@ const KINDS_OF_LOCK: [[&[&str]; 2]; 3] = [
 struct Case<'a> {
     client: Wire,
     other: Wire,
+    calls: [&'a [&'a str]; 2],
     acquire: Vec<u8>,
     release: Vec<u8>,
     lock: &'a str,
@@ -28,15 +33,22 @@ struct Case<'a> {
     name: String,
 }
 
+fn on_key(call: &[&str], key: &str) -> Vec<u8> {
+    command(&Vec::from_iter(call.iter().map(|arg| arg.replace('#', key))))
+}
+
 fn for_each_case(check: impl Fn(Case<'_>)) {
+    for_each_case_in(&CONNECTION_STATES, check);
+}
+
+fn for_each_case_in(states: &[&str], check: impl Fn(Case<'_>)) {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
-    let node: Lockgate = cluster.lockgate_with("[[lock_keys]]\nmatch = \"lock:*\"\n");
+    let node: Lockgate = cluster.lockgate_with(RULES);
     let lock = &cluster.key_on(0, "lock:account");
     let data = &cluster.key_on(1, "balance");
-    for state in CONNECTION_STATES {
+    for state in states {
         for calls in KINDS_OF_LOCK {
-            let [acquire, release] =
-                calls.map(|call| command(&Vec::from_iter(call.iter().map(|arg| arg.replace('#', lock)))));
+            let [acquire, release] = calls.map(|call| on_key(call, lock));
             let mut client = node.wire3();
             assert!(!client.run(state).is_error(""));
             client.run(&format!("SET {data} old"));
@@ -48,7 +60,8 @@ fn for_each_case(check: impl Fn(Case<'_>)) {
             let lock_master = &cluster.servers[0];
             let data_master = &cluster.servers[1];
             let name = format!("{state}, {calls:?}");
-            check(Case { client, other: node.wire(), acquire, release, lock, lock_master, data, data_master, name });
+            let other = node.wire();
+            check(Case { client, other, calls, acquire, release, lock, lock_master, data, data_master, name });
         }
     }
 }
@@ -93,4 +106,115 @@ fn a_write_waits_for_the_acquire_before_it() {
         );
         assert_eq!(replies(&mut case.client, 3)[1..], [Reply::Simple("OK".into()), Reply::Int(1)], "{}", case.name);
     });
+}
+
+/// So any number of critical sections takes three round trips.
+#[test]
+fn no_acquire_waits_for_the_critical_sections_before_it() {
+    for_each_case_in(&["PING"], |mut case| {
+        let locks = Vec::from_iter((0..10).map(|number| format!("lock:{{{}}}:{number}", case.lock)));
+        let section = |lock: &String| {
+            [on_key(case.calls[0], lock), command(&["SET", case.data, lock]), on_key(case.calls[1], lock)].concat()
+        };
+        let pipeline = Vec::from_iter(locks.iter().flat_map(section));
+        let mut direct = case.lock_master.side_wire();
+        let exists = format!("EXISTS {}", locks.join(" "));
+        let count_all = || eventually("all are held", || Some(direct.run(&exists)).filter(|n| *n == Reply::Int(10)));
+        while_slow(case.data_master, &mut case.client, &pipeline, count_all);
+        let replies = replies(&mut case.client, 30);
+        assert!(replies.chunks(3).all(|section| section[2] == Reply::Int(1)), "{}: {replies:?}", case.name);
+        assert_eq!(case.client.run(&exists), Reply::Int(0), "{}", case.name);
+        assert_eq!(case.client.run(&format!("GET {}", case.data)), Reply::bulk(&locks[9]), "{}", case.name);
+    });
+}
+
+#[test]
+fn a_write_passes_the_release_before_it_unless_it_can_wake_a_waiter() {
+    for_each_case_in(&["PING"], |mut case| {
+        case.client.send(&case.acquire);
+        replies(&mut case.client, 1);
+        let list = format!("{{{}}}:jobs", case.data);
+        let mut direct = case.data_master.side_wire();
+        // A lock call separates the two writes, which would otherwise be sent or held back together.
+        let free_lock = format!("lock:{{{}}}:free", case.lock);
+        let [set, push] = [["SET", case.data, "new"], ["RPUSH", &list, "job"]].map(|call| command(&call));
+        let pipeline = [case.release, set, on_key(&["LOCK.RELEASE", "#", TOKEN], &free_lock), push].concat();
+        let look = || {
+            let read = format!("GET {}", case.data);
+            eventually("the write has passed", || (direct.run(&read) == Reply::bulk("new")).then_some(()));
+            case.other.run(&format!("LLEN {list}"))
+        };
+        assert_eq!(while_slow(case.lock_master, &mut case.client, &pipeline, look), Reply::Int(0), "{}", case.name);
+        assert_eq!(replies(&mut case.client, 4)[3], Reply::Int(1), "{}", case.name);
+        case.client.run(&format!("DEL {list}"));
+    });
+}
+
+#[test]
+fn a_release_waits_for_a_write_that_the_move_of_its_slot_postpones() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let node = cluster.lockgate_with(RULES);
+    let lock = cluster.key_on(0, "lock:account");
+    let tag = cluster.key_on(1, "balance");
+    let [one, other] = ["one", "other"].map(|name| format!("{{{tag}}}:{name}"));
+    let mut client = node.wire();
+    for (number, [acquire, release]) in KINDS_OF_LOCK.into_iter().enumerate() {
+        client.run(&format!("MSET {one} old {other} old"));
+        client.send(&on_key(acquire, &lock));
+        client.reply();
+        let mut source = cluster.servers[1 + number % 2].side_wire();
+        let migration = cluster.begin_migration(&one, 2 - number % 2);
+        migration.migrate_key(one.as_bytes());
+        source.run("CONFIG RESETSTAT");
+        let swap = command(&["EVAL", "return redis.call('MSET', KEYS[1], 'new', KEYS[2], 'new')", "2", &one, &other]);
+        client.send(&[swap, on_key(release, &lock)].concat());
+        let is_postponed = |errors: String| errors.contains("TRYAGAIN") && !errors.contains("TRYAGAIN:count=1\r");
+        eventually("the write is postponed twice", || is_postponed(source.run("INFO errorstats").text()).then_some(()));
+        assert_eq!(node.wire().run(&format!("EXISTS {lock}")), Reply::Int(1), "{release:?}");
+        migration.migrate_keys();
+        migration.finish();
+        assert_eq!(replies(&mut client, 2), [Reply::Simple("OK".into()), Reply::Int(1)], "{release:?}");
+    }
+}
+
+/// `#` stands for the start of the keys of one run.
+fn random_command(rng: &mut fastrand::Rng) -> Vec<String> {
+    let key = ["lock:#:a", "lock:#:b", "lock:#:c", "#:native", "#:data"][rng.usize(..5)];
+    let owner = [TOKEN, &TOKEN[1..]][rng.usize(..2)];
+    let line = match rng.u8(..20) {
+        0..=2 => format!("LOCK.ACQUIRE {key} {owner} TTL 60000"),
+        3..=5 => format!("LOCK.RELEASE {key} {owner}"),
+        6..=8 => format!("SET {key} {owner} NX PX 60000"),
+        9..=11 => return ["EVAL", RELEASE, "1", key, owner].map(str::to_owned).into(),
+        12 => format!("LOCK.EXTEND {key} {owner} 50000"),
+        13 => format!("SET {key} plain"),
+        14..=15 => format!("GET {key}"),
+        16 => format!("DEL {key}"),
+        17 => "INCR #:counter".to_owned(),
+        18 => format!("LOCK.ACQUIRE {key} {owner} TTL 60000 SHARED"),
+        _ => "SCRIPT FLUSH".to_owned(),
+    };
+    line.split(' ').map(str::to_owned).collect()
+}
+
+#[test]
+fn each_key_of_a_pipeline_is_as_after_its_commands_one_by_one() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let node = cluster.lockgate_with(RULES);
+    let mut client = node.wire();
+    for seed in 0..150 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let pipeline = Vec::from_iter((0..rng.usize(2..40)).map(|_| random_command(&mut rng)));
+        let encode = |run: &str| {
+            let on_run = |call: &Vec<String>| on_key(&Vec::from_iter(call.iter().map(String::as_str)), run);
+            Vec::from_iter(pipeline.iter().map(on_run))
+        };
+        let one_by_one = Vec::from_iter(encode(&format!("s{seed}")).iter().map(|call| {
+            client.send(call);
+            normalize(&client.frame())
+        }));
+        client.send(&encode(&format!("p{seed}")).concat());
+        let at_once = Vec::from_iter(pipeline.iter().map(|_| normalize(&client.frame())));
+        assert_eq!(at_once, one_by_one, "seed {seed}: {pipeline:?}");
+    }
 }

@@ -104,8 +104,8 @@ impl Batch {
         self.is_closed
     }
 
-    /// Admits or refuses `request`, and adds it to the batch. Returns it, without any effect, if it needs an empty batch, or has to wait
-    /// for the blocking call before it.
+    /// Admits or refuses `request`, and adds it to the batch. Returns it, without any effect, if it needs an empty batch that is
+    /// sent at once, or has to wait for the blocking call before it.
     pub(crate) fn add(
         &mut self,
         batcher: &Batcher,
@@ -119,7 +119,7 @@ impl Batch {
             Request::SetNx(key, set_nx) => batcher.set_nx.admit(user, key, set_nx),
         };
         let may_share = admitted.is_ok() && may_share_script(batcher, &request);
-        let needs_script = submitter.follows_blocking_call || !self.calls.is_empty();
+        let needs_script = submitter.follows_blocking_call || submitter.is_held_back || !self.calls.is_empty();
         if !may_share && needs_script {
             return Some(request);
         }

@@ -19,6 +19,6 @@ mod writing_scripts;
 
 pub use command::WriteCommand;
 pub use context::WriteSource;
-pub use observation::{EffectTargets, Observation, SentWrite};
+pub use observation::{EffectTargets, LockUse, Observation, SentWrite};
 pub use observer::{WriteObserver, WritePlan};
 pub use protection::AdmissionCallers;

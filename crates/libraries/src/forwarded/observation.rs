@@ -135,6 +135,17 @@ pub struct Observation {
     pub(super) write: ObservedWrite,
     pub(super) interests: Interests,
     subject: Subject,
+    pub(super) lock_use: LockUse,
+}
+
+/// What a command does, as far as its request shows that.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LockUse {
+    /// It tries to take its only key.
+    Acquire,
+    /// It ends a hold on its only key, or at most extends that hold.
+    Release,
+    Unknown,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -163,11 +174,16 @@ impl Observation {
             write,
             interests,
             subject: if kind == WriteKind::Delete { Subject::Deletion } else { Subject::Write },
+            lock_use: LockUse::Unknown,
         }
     }
 
     pub fn key_count(&self) -> usize {
         self.write.keys.len()
+    }
+
+    pub fn lock_use(&self) -> LockUse {
+        self.lock_use
     }
 
     pub fn key_hashes(&self) -> impl Iterator<Item = u64> {
@@ -368,7 +384,7 @@ impl SentWrite {
     /// reply, because a recovery might not restore that effect.
     pub fn read_after(self, router: &Rc<Router>) -> LocalBoxFuture<'_, bool> {
         let may_only_read = self.observation.may_only_read();
-        let SentWrite { observation: Observation { write, interests, subject }, before, sent_at } = self;
+        let SentWrite { observation: Observation { write, interests, subject, .. }, before, sent_at } = self;
         Box::pin(async move {
             if subject == Subject::WholeDatabase {
                 interests.targets.fair.on_flush();

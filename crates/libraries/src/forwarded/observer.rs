@@ -9,6 +9,7 @@ use lockgate_node::peers::Membership;
 use lockgate_node::settings::LockKeyRules;
 use lockgate_recovery::RecoveryState;
 use lockgate_resp::commands::lock_scripts::script_digest;
+use lockgate_store::forwarded::ObservedKey;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
 
@@ -17,7 +18,7 @@ use super::command::{WriteCommand, WriteKind};
 use super::context::{WriteContext, WriteSource};
 use super::key_use::KeyUse;
 use super::known_script::recognize_known_script;
-use super::observation::{EffectTargets, Observation};
+use super::observation::{EffectTargets, KeyInterest, LockUse, Observation};
 use super::plan::ReadPlanner;
 use crate::fair::LockScriptCall;
 
@@ -121,12 +122,24 @@ impl WriteObserver {
             return WritePlan::Forward;
         }
         let tokens = command.carried_values().iter().map(|&(at, token)| (at, token.into())).collect();
-        WritePlan::Observe(Box::new(Observation::new(
-            self.targets.clone(),
-            source.client(),
-            keys,
-            tokens,
-            command.kind,
-        )))
+        let lock_use = match &keys[..] {
+            [(key, interest)] if command.keys().nth(1).is_none() => find_lock_use(context, key, interest),
+            _ => LockUse::Unknown,
+        };
+        let mut observation = Observation::new(self.targets.clone(), source.client(), keys, tokens, command.kind);
+        observation.lock_use = lock_use;
+        WritePlan::Observe(Box::new(observation))
+    }
+}
+
+/// A script's text may be unknown. But one that gets nothing besides the token of the present holder cannot be a new attempt.
+fn find_lock_use(context: WriteContext<'_, '_>, key: &ObservedKey, interest: &KeyInterest) -> LockUse {
+    let command = context.command;
+    let is_from_holder = || key.leased_tokens != 0 || context.source.has_call_on(key.key.cached_hash());
+    match command.kind {
+        _ if interest.attempt.is_some() || interest.taking.is_some_and(|attempt| attempt.is_set_nx) => LockUse::Acquire,
+        WriteKind::Delete => LockUse::Release,
+        _ if interest.taking.is_none() && command.is_likely_deletion() && is_from_holder() => LockUse::Release,
+        _ => LockUse::Unknown,
     }
 }

@@ -59,7 +59,7 @@ pub struct Acquirer {
 #[inline(always)]
 pub fn begin(
     acquirer: &Acquirer,
-    Submitter { user, waiting_client, follows_blocking_call }: Submitter<'_>,
+    Submitter { user, waiting_client, follows_blocking_call, .. }: Submitter<'_>,
     key: &LockKey,
     args: &AcquireArgs,
     now: MonotonicTime,

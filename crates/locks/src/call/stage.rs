@@ -16,6 +16,8 @@ pub struct Submitter<'a> {
     /// The client's previous call is an unanswered blocking acquire, and so is the request. It is taken only if it can be withdrawn. If
     /// that call is in the batch, the script skips this one unless that got its lock.
     pub follows_blocking_call: bool,
+    /// The batch is sent only when earlier commands have been answered. The request is taken only if nothing waits for it meanwhile.
+    pub is_held_back: bool,
 }
 
 /// How far a pending call has come.

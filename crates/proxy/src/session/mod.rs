@@ -131,10 +131,13 @@ impl Session {
         loop {
             let pause = poll_fn(|cx| self.poll_io(cx)).await?;
             let pipelined = self.locks.pipelined_calls.clone();
+            let output = self.conn.client.output.clone();
+            let held = self.conn.client.held_commands().cloned();
             // Interruptions are rare and their futures are large. Boxing them keeps idle connections small.
             let mut work = Box::pin(self.handle_interruption(pause));
             poll_fn(|cx| {
                 pipelined.as_ref().inspect(|calls| calls.poll(cx));
+                held.as_ref().inspect(|held| held.send_due(&output));
                 work.as_mut().poll(cx)
             })
             .await?;
@@ -198,6 +201,7 @@ impl Session {
     /// Forwards commands and replies until the session has to handle something else.
     fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<Interruption, Disconnected>> {
         self.locks.poll(cx);
+        self.conn.client.held_commands().inspect(|held| held.send_due(&self.conn.client.output));
         if let Some(call) = self.conn.client.call_order().and_then(CallOrder::take_waiting_call) {
             return Poll::Ready(Ok(Interruption::WaitingCall(call)));
         }

@@ -10,7 +10,7 @@ use super::auth::{
     AccountOutcome, UNAUTHENTICATED_LIMITS, authorize_reserved, authorize_serially, check_auth_required,
     forward_stateless, forward_stateless_with, handle_account_command, run_auth, run_hello, run_reset, run_select,
 };
-use super::backend::{Admission, CommandKind, SendCommand, Ticket, is_conditional_exec, is_write_command};
+use super::backend::{Admission, Effect, SendCommand, Ticket, is_conditional_exec, is_write_command};
 use super::client::{DelayedOutput, Prerequisite};
 use super::commands::{
     RESERVED_CHANNEL_ERROR, answer_sentinel_discovery, flush_scripts, forward_serially_on_dedicated,
@@ -18,8 +18,8 @@ use super::commands::{
     reveals_server_addresses, run_client_command, run_command_introspection, run_deluser, run_info,
 };
 use super::locks::{
-    LockCommandFilter, PauseOutcome, Route, Sender, read_around, route_quorum_command, send_observed, shadow_mode_sink,
-    wait_out_client_pause,
+    LockCommandFilter, ObservedEffect, PauseOutcome, Route, Sender, read_around, route_quorum_command, send_observed,
+    shadow_mode_sink, wait_out_client_pause,
 };
 use super::{Backend, Connection, DedicatedBackend, Disconnected, LockClient, SerialError, SerialResult};
 use crate::clients::ExecutionPath;
@@ -152,7 +152,8 @@ async fn route_serial_command(
         let sender = Sender { client: &conn.client, auth: &conn.auth, filter: &filter, dedicated: conn.dedicated() };
         locks.plan_write(&sender, upstream.table.find(name), command, frame.arg_count)
     });
-    let serial = SerialCommand { bytes: command, frame, filter: &filter, kind: CommandKind::Data };
+    let serial =
+        SerialCommand { bytes: command, frame, filter: &filter, effect: Effect::OnData(conn.key().db, command) };
     match plan {
         WritePlan::RunSerially(call)
             if !frame.has_non_crlf_ending && Box::pin(locks.run_lock_script(conn, command, &call)).await? =>
@@ -177,8 +178,8 @@ async fn route_serial_command(
     // Shadow mode observes replies only on shared links.
     let send = &mut |ticket: Ticket<'_>| match &set_nx {
         Some(found) if found.is_shadow_mode => {
-            let (link, run) = ticket.begin_run();
-            link.send(command, &shadow_mode_sink((&worker, run), caller, found.rule, &found.args), 1)
+            let sink = shadow_mode_sink((&worker, ticket.begin_run()), caller, found.rule, &found.args);
+            ticket.send_with(command, move |link, command| link.send(command, &sink, 1));
         }
         _ => ticket.forward(command, 1),
     };
@@ -191,7 +192,7 @@ struct SerialCommand<'a> {
     bytes: &'a [u8],
     frame: &'a AuthorizedFrame,
     filter: &'a LockCommandFilter,
-    kind: CommandKind,
+    effect: Effect<'a>,
 }
 
 /// Forwards a write that concerns a lock, once the lock's master has recovered.
@@ -220,11 +221,12 @@ async fn forward_observed(
     let waiting_since = tokio::time::Instant::now();
     let is_observed = locks.wait_for_recovery(conn, &mut observation).await?;
     locks.admit(conn, &mut observation, false).await?;
-    let command = SerialCommand { kind: CommandKind::of(&observation), ..command };
+    let observed = ObservedEffect::of(&observation);
+    let command = SerialCommand { effect: observed.with_command(conn.key().db, command.bytes), ..command };
     if !is_observed {
         let send_admitted = &mut |ticket: Ticket<'_>| {
-            let (link, run) = ticket.begin_run();
-            link.send_admitted(command.bytes, &(Rc::new(run) as Rc<dyn ReplySink>));
+            let sink: Rc<dyn ReplySink> = Rc::new(ticket.begin_run());
+            ticket.send_with(command.bytes, move |link, command| link.send_admitted(command, &sink));
         };
         let is_admitted_read = observation.is_read() && observation.is_admitted();
         return forward(conn, locks, command, if is_admitted_read { send_admitted } else { send_unchanged }).await;
@@ -241,7 +243,7 @@ async fn forward_observed(
     let mut observation = Some(observation);
     let send = &mut |ticket: Ticket<'_>| {
         if let Some(observation) = observation.take() {
-            send_observed(*observation, command.bytes, &callers, ticket);
+            send_observed(observation, command.bytes, &callers, ticket);
         }
     };
     forward(conn, locks, command, send).await?;
@@ -306,7 +308,7 @@ async fn exec_observed(conn: &mut Connection, locks: &mut LockClient, command: S
 async fn forward(
     conn: &mut Connection,
     locks: &mut LockClient,
-    SerialCommand { bytes: command, frame, filter, kind }: SerialCommand<'_>,
+    SerialCommand { bytes: command, frame, filter, effect }: SerialCommand<'_>,
     send: &mut SendCommand<'_>,
 ) -> SerialResult {
     let name = &command[frame.name_range.clone()];
@@ -336,7 +338,7 @@ async fn forward(
         _ if is_paused => DedicatedReason::Blocking,
         // The upstream may close the connection for a line end other than CR LF, so the command must not use a shared link.
         _ if frame.has_non_crlf_ending => DedicatedReason::Unknown,
-        _ => return Box::pin(run_on_shared_link(conn, handling, (command, kind), send)).await,
+        _ => return Box::pin(run_on_shared_link(conn, handling, (command, effect), send)).await,
     };
     locks.has_used_blocking_command |= handling == Handling::Dedicated(DedicatedReason::Blocking);
     match handling {
@@ -408,7 +410,7 @@ async fn reply_denied(conn: &mut Connection, refusal: &Refusal, command: &[u8]) 
 async fn run_on_shared_link(
     conn: &mut Connection,
     handling: Handling,
-    (command, kind): (&[u8], CommandKind),
+    (command, effect): (&[u8], Effect<'_>),
     send: &mut SendCommand<'_>,
 ) -> SerialResult {
     match handling {
@@ -430,7 +432,7 @@ async fn run_on_shared_link(
         }
         _ => {}
     }
-    forward_stateless_with(conn, (command, kind), send).await
+    forward_stateless_with(conn, (command, effect), send).await
 }
 
 async fn run_on_dedicated_link(

@@ -25,6 +25,17 @@ pub fn peek_command(input: &[u8]) -> Option<(&[u8], &[u8], usize)> {
     Some((name, first, input.len() - iter.unread_input.len()))
 }
 
+/// Iterates over the complete multibulk commands in `input`, and yields the [`args`] of each.
+pub fn commands(mut input: &[u8]) -> impl Iterator<Item = CommandArgsIter<'_>> {
+    std::iter::from_fn(move || {
+        let command = args(input);
+        let mut rest = command.clone();
+        rest.by_ref().last()?;
+        input = rest.unread_input;
+        Some(command)
+    })
+}
+
 /// The arguments of a command that have not been read yet.
 #[derive(Clone)]
 pub struct CommandArgsIter<'a> {
@@ -103,6 +114,13 @@ mod tests {
         encode_command(&[&b"SET"[..], b"", b"a\r\n\0b"], &mut frame);
         assert_eq!(frame, b"*3\r\n$3\r\nSET\r\n$0\r\n\r\n$5\r\na\r\n\0b\r\n");
         assert_eq!(args(&frame).collect::<Vec<_>>(), [&b"SET"[..], b"", b"a\r\n\0b"]);
+    }
+
+    #[test]
+    fn consecutive_commands_are_read_one_by_one() {
+        let pipeline = b"*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n$4\r\n*1\r\n\r\n";
+        let read = Vec::from_iter(commands(pipeline).map(Vec::from_iter));
+        assert_eq!(read, [vec![&b"PING"[..]], vec![b"GET", b"*1\r\n"]]);
     }
 
     #[test]

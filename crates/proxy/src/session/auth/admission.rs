@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::{AuthCheckStatus, UNAUTHENTICATED_LIMITS};
-use crate::session::backend::{CommandKind, SendCommand};
+use crate::session::backend::{Effect, SendCommand};
 use crate::session::{Connection, Disconnected, SerialError, SerialResult};
 use crate::wire::{OK_REPLY, error_reply};
 use lockgate_acl::{ClientPermissions, ScriptPolicy, User, needs_upstream_user};
@@ -63,13 +63,14 @@ async fn query_auth_required(conn: &mut Connection) -> SerialResult {
 
 /// Forwards a stateless command unchanged on the current link.
 pub async fn forward_stateless(conn: &mut Connection, command: &[u8]) -> SerialResult {
-    forward_stateless_with(conn, (command, CommandKind::Data), &mut |ticket| ticket.forward(command, 1)).await
+    let effect = Effect::OnData(conn.key().db, command);
+    forward_stateless_with(conn, (command, effect), &mut |ticket| ticket.forward(command, 1)).await
 }
 
 /// Like [`forward_stateless`]. On a shared link, `send` is called once to send it.
 pub async fn forward_stateless_with(
     conn: &mut Connection,
-    command: (&[u8], CommandKind),
+    command: (&[u8], Effect<'_>),
     send: &mut SendCommand<'_>,
 ) -> SerialResult {
     // Once the upstream stops requiring a password, no unauthenticated link can be opened, so the client needs its new identity.

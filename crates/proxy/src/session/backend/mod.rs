@@ -16,8 +16,8 @@ pub use self::dedicated::{
 };
 pub use self::plan::{is_conditional_exec, plan_dedicated_command};
 pub use self::shared::{
-    Admission, CallOrder, CallTicket, CommandKind, NewCall, SendCommand, SharedLinks, Ticket, Turn, WaitMode,
-    WaitingCall,
+    Admission, CallOrder, CallTicket, CommandKind, Effect, HeldCommands, NewCall, SendCommand, SharedLinks, Ticket,
+    Turn, WaitMode, WaitingCall,
 };
 pub use self::state::{
     CommandEffect, ConnectionState, ExpectedReply, QueuedLockSnapshots, ReplyMode, SessionChange, StateChange,

@@ -21,7 +21,7 @@ use self::sent_scripts::SentScripts;
 pub use self::server_state::Prerequisite;
 pub use self::topology::SentinelSubscriber;
 pub use self::withheld_reply::WithheldReply;
-use super::backend::CallOrder;
+use super::backend::{CallOrder, HeldCommands};
 use super::error::Disconnected;
 use crate::clients::{ClientInfo, ClientOutputBuffer, ClientRegistration};
 use crate::discovery::ClientRoute;
@@ -47,6 +47,8 @@ pub struct Client {
     async_calls: OnceCell<Rc<AsyncCalls>>,
     /// Set once the client has made a pipelined lock call.
     call_order: OnceCell<Rc<CallOrder>>,
+    /// Set once the client has sent a command to a sharded upstream.
+    held_commands: OnceCell<Rc<HeldCommands>>,
     /// On a cluster, the slots that the client has written since its last satisfied `WAIT`.
     pub written_slots: Option<Rc<RefCell<UnreplicatedWrites>>>,
     sent_scripts: SentScripts,
@@ -81,6 +83,7 @@ impl Client {
             keepalives: KeepaliveLocks::default(),
             async_calls: OnceCell::new(),
             call_order: OnceCell::new(),
+            held_commands: OnceCell::new(),
             sent_scripts: SentScripts::default(),
             changes_at_first_use: OnceCell::new(),
             follows_moved: Cell::new(false),
@@ -112,6 +115,16 @@ impl Client {
     #[inline]
     pub fn start_call_order(&self) -> &Rc<CallOrder> {
         self.call_order.get_or_init(Rc::default)
+    }
+
+    #[inline]
+    pub fn held_commands(&self) -> Option<&Rc<HeldCommands>> {
+        self.held_commands.get()
+    }
+
+    #[inline]
+    pub fn start_held_commands(&self) -> &HeldCommands {
+        self.held_commands.get_or_init(Rc::default)
     }
 
     /// Whether the latest lock call blocks. Only another blocking acquire may then be started.

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 use lockgate_core::domain::LockKey;
 use lockgate_engine::LockError;
 
-use super::backend::{Admission, CommandEffect, CommandKind, SendCommand};
+use super::backend::{Admission, CommandEffect, Effect, SendCommand};
 use super::{
     Backend, Client, ClientInput, DedicatedBackend, Disconnected, SerialError, SerialResult, SessionAuth, SharedLinks,
 };
@@ -187,14 +187,14 @@ impl Connection {
     pub fn poll_forward_stateless(
         &mut self,
         cx: &mut Context<'_>,
-        (command, kind): (&[u8], CommandKind),
+        (command, effect): (&[u8], Effect<'_>),
         send: &mut SendCommand<'_>,
     ) -> Poll<Result<bool, Disconnected>> {
         self.notify_lost_locks();
         self.client.try_flush(cx)?;
         match &mut self.backend {
             Backend::Shared(links) => {
-                let sent = Admission::new(links, &self.client).poll_send(cx, &self.auth, (1, kind), send);
+                let sent = Admission::new(links, &self.client).poll_send(cx, &self.auth, (1, effect), send);
                 if sent.is_pending() && self.auth.needs_auth_check() {
                     return Poll::Ready(Ok(false));
                 }

@@ -12,10 +12,10 @@ use super::transaction::WholeTransaction;
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::skips_auth_check;
-use crate::session::backend::{Admission, CommandKind, Ticket};
+use crate::session::backend::{Admission, Effect, Ticket};
 use crate::session::client::Prerequisite;
 use crate::session::commands::limits_for_discovery;
-use crate::session::locks::{PipelineOutcome, Route, Sender, SetNxMatch, send_observed};
+use crate::session::locks::{ObservedEffect, PipelineOutcome, Route, Sender, SetNxMatch, send_observed};
 use crate::session::{Client, LockClient, SessionAuth, SharedLinks};
 use crate::wire::error_reply;
 use lockgate_acl::{AuthorizedFrame, Refusal};
@@ -109,7 +109,13 @@ impl SharedForwarder<'_> {
     fn window_room(&mut self) -> u64 {
         // A span that cannot be sent would be parsed and planned again, so it ends after its first command.
         let room = self.reply_window.free_slots(self.context.client.output.pending_replies());
-        if self.admission().must_wait(CommandKind::Data) { room.min(1) } else { room }
+        let any_data = self.on_data(b"");
+        if self.admission().must_wait(any_data) { room.min(1) } else { room }
+    }
+
+    #[inline]
+    fn on_data<'a>(&self, commands: &'a [u8]) -> Effect<'a> {
+        Effect::OnData(self.context.auth.key().db, commands)
     }
 
     fn forward(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
@@ -160,7 +166,9 @@ impl SharedForwarder<'_> {
             let entry = table.find(name);
             match lock_filter.route(entry, command, &frame) {
                 Route::Other(handling @ (Handling::Shared | Handling::Script)) if is_canonical => {
-                    if handling == Handling::Script && !self.try_use_script_lane() {
+                    // A script on a library's lock is as short as Lockgate's own, which use any lane too.
+                    let is_on_lock = || entry.is_some_and(|entry| lock_filter.writes_library_key(entry, command));
+                    if handling == Handling::Script && !self.try_use_script_lane() && !is_on_lock() {
                         break Err(ForwardStop::Wait);
                     }
                     room = self.add_command(cx, run, frame, entry)?.unwrap_or(room);
@@ -214,7 +222,7 @@ impl SharedForwarder<'_> {
     fn send_span(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
         let commands = &run.bytes[run.start..run.end];
         let count = run.count;
-        self.send_span_with(cx, run, CommandKind::Data, |_, ticket| ticket.forward(commands, count))
+        self.send_span_with(cx, run, self.on_data(commands), |_, ticket| ticket.forward(commands, count))
     }
 
     /// Like [`Self::send_span`], with `send` to put the commands on the link.
@@ -223,14 +231,14 @@ impl SharedForwarder<'_> {
         &mut self,
         cx: &mut Context<'_>,
         run: &mut CommandSpan<'_>,
-        kind: CommandKind,
+        effect: Effect<'_>,
         send: impl FnOnce(&mut LockClient, Ticket<'_>),
     ) -> ForwardResult {
         if run.count > 0 {
             let ForwardContext { client, auth, .. } = self.context;
             client.info().record_command(&run.bytes[run.last_name_range.clone()]);
             let send = |ticket: Ticket<'_>| send(self.locks, ticket);
-            let sent = Admission::new(self.links, client).poll_send(cx, auth, (run.count, kind), send);
+            let sent = Admission::new(self.links, client).poll_send(cx, auth, (run.count, effect), send);
             if !matches!(sent, Poll::Ready(Ok(()))) {
                 *self.scanner = RequestScanner::new();
                 return Err(if sent.is_pending() { ForwardStop::Wait } else { ForwardStop::Close });
@@ -327,13 +335,14 @@ impl SharedForwarder<'_> {
         let whole = WholeTransaction::find(&context, &run.bytes[run.end..], multi.len).filter(|_| is_valid);
         let serially = || Interruption::SerialCommand(multi.into_frame(), None).into();
         let Some(whole) = whole else { return Err(serially()) };
-        if self.admission().must_wait(CommandKind::Data) || (whole.has_script && !self.try_use_script_lane()) {
+        let effect = self.on_data(whole.bytes);
+        if self.admission().must_wait(effect) || (whole.has_script && !self.try_use_script_lane()) {
             return wait_for_replies(&context.client.output, 0).map(|()| 0);
         }
         let transaction = whole.plan(&context, self.locks).ok_or_else(serially)?;
         (run.end, run.count) = (run.end + transaction.before_exec.len(), transaction.count - 1);
         run.add_command(&whole.exec);
-        self.send_span_with(cx, run, CommandKind::Data, |_, ticket| ticket.forward_transaction(&transaction))?;
+        self.send_span_with(cx, run, effect, |_, ticket| ticket.forward_transaction(&transaction))?;
         Ok(self.window_room())
     }
 
@@ -343,7 +352,7 @@ impl SharedForwarder<'_> {
         cx: &mut Context<'_>,
         run: &mut CommandSpan<'_>,
         frame: AuthorizedFrame,
-        mut plan: WritePlan,
+        plan: WritePlan,
     ) -> ForwardResult<u64> {
         let ForwardContext { client, auth, .. } = self.context;
         self.send_span(cx, run)?;
@@ -357,25 +366,20 @@ impl SharedForwarder<'_> {
             return Ok(self.window_room());
         }
         let service = &callers.as_service;
-        let has_recovered = match &mut plan {
-            WritePlan::Observe(observation) => {
-                observation.can_be_pipelined() && observation.find_open_epochs(service) && !observation.may_be_stopped()
-            }
-            _ => false,
-        };
-        let observation = match plan {
-            // Planning has effects, so a write that has to wait keeps its plan.
-            WritePlan::Observe(observation)
-                if has_recovered && !self.admission().must_wait(CommandKind::of(&observation)) =>
-            {
-                observation
-            }
-            plan => return Err(Interruption::SerialWrite(frame.into_frame(), plan).into()),
-        };
+        // Planning has effects, so a write that has to wait keeps its plan.
+        let serially = |frame: AuthorizedFrame, plan| Err(Interruption::SerialWrite(frame.into_frame(), plan).into());
+        let WritePlan::Observe(mut observation) = plan else { return serially(frame, plan) };
+        let has_recovered =
+            observation.can_be_pipelined() && observation.find_open_epochs(service) && !observation.may_be_stopped();
         let command = &run.bytes[run.end..run.end + frame.len];
+        let observed = ObservedEffect::of(&observation);
+        let effect = observed.with_command(auth.key().db, command);
+        if !has_recovered || self.admission().must_wait(effect) {
+            return serially(frame, WritePlan::Observe(observation));
+        }
         run.add_command(&frame);
-        self.send_span_with(cx, run, CommandKind::of(&observation), |locks, ticket| {
-            send_observed(*observation, command, locks.callers(client, auth), ticket);
+        self.send_span_with(cx, run, effect, |locks, ticket| {
+            send_observed(observation, command, locks.callers(client, auth), ticket);
         })?;
         Ok(self.window_room())
     }

@@ -13,7 +13,7 @@ use lockgate_upstream::link::Transaction;
 
 pub struct WholeTransaction<'a> {
     /// From `MULTI` to `EXEC`.
-    bytes: &'a [u8],
+    pub bytes: &'a [u8],
     queued: SmallVec<(&'a CommandEntry, &'a [u8], AuthorizedFrame), 4>,
     pub exec: AuthorizedFrame,
     slot: Option<Slot>,

@@ -12,7 +12,9 @@ use futures_util::FutureExt;
 use super::callers::LockCallers;
 use super::pipelined::LockReplyTarget;
 use crate::session::backend::{CallOrder, CallTicket, Turn, WaitMode};
-use lockgate_engine::{Batch, BatchReplies, CallOutcome, LockAnswer, LockReply, LockService, SentBatch};
+use lockgate_engine::{
+    Batch, BatchReplies, CallOutcome, LockAnswer, LockReply, LockService, Request, SentBatch, Submitter,
+};
 use lockgate_upstream::call::AbandonCheck;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::Link;
@@ -40,10 +42,38 @@ pub struct UnsentBatch {
 }
 
 impl UnsentBatch {
+    /// Adds `request` to the link's open batch or to a new one. Returns `None` if the call has to wait, and the session is woken for it.
+    #[inline]
+    pub fn with_call(
+        lock_service: &Arc<LockService>,
+        (ticket, order): (&CallTicket<'_>, &CallOrder),
+        callers: &LockCallers,
+        submitter: Submitter<'_>,
+        mut request: Request,
+    ) -> Option<Box<UnsentBatch>> {
+        loop {
+            let mut open = UnsentBatch::take_or_create(lock_service, ticket, order, callers)?;
+            match lock_service.submit(&mut open.batch, submitter, &callers.as_service, request) {
+                None => return Some(open),
+                Some(returned) => request = returned,
+            }
+            if ticket.is_held_back() {
+                ticket.wait_for_replies();
+                return None;
+            }
+            // The call cannot join this batch. The next one is empty, and takes it unless a blocking call comes before it.
+            order.mark_command_follows();
+            open.send();
+            if !order.check_unblocked() {
+                return None;
+            }
+        }
+    }
+
     /// Takes the open batch of `link` if it accepts another call, and otherwise opens one. Returns `None` if the session's next call has to
     /// wait for the reply to its previous one.
     #[inline]
-    pub fn take_or_create(
+    fn take_or_create(
         lock_service: &Arc<LockService>,
         ticket: &CallTicket<'_>,
         order: &CallOrder,

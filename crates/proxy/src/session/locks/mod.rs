@@ -31,7 +31,7 @@ use self::batch::UnsentBatch;
 use self::callers::SetNxExecution;
 pub use self::callers::{LockCallers, run_as_service};
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
-pub use self::observed::{Sender, read_around, send_observed};
+pub use self::observed::{ObservedEffect, Sender, read_around, send_observed};
 pub use self::observed_pipeline::ObservedPipeline;
 pub use self::pause::{PauseOutcome, wait_out_client_pause};
 pub use self::permissions::{check_lock_permission, find_missing_permission, find_upstream_denial};
@@ -108,7 +108,7 @@ impl LockClient {
         command: &[u8],
         set_nx: Option<&SetNxMatch<'_>>,
     ) -> PipelineOutcome {
-        let mut request = match self.parse_pipelined_call(client, auth, command, set_nx) {
+        let request = match self.parse_pipelined_call(client, auth, command, set_nx) {
             Ok(request) => request,
             Err(parsed) => return PipelineOutcome::RunSerially(parsed),
         };
@@ -117,11 +117,11 @@ impl LockClient {
         };
         let lock_service = client.worker.lock_service();
         let pipelined = &*self.pipelined_calls.get_or_insert_with(|| PipelinedLockCalls::new(client));
-        let wait_mode = WaitMode::of(&request, command);
+        let call = NewCall::new(key.cached_hash(), &request, command);
+        let wait_mode = call.wait_mode;
         if wait_mode == WaitMode::Async {
             pipelined.async_calls.get_or_init(|| client.start_async_calls().clone());
         }
-        let call = NewCall { key_hash: key.cached_hash(), is_set_nx: set_nx.is_some(), wait_mode };
         let ticket = match Admission::new(links, client).poll_call(call, &key.name) {
             Poll::Ready(Some(ticket)) => ticket,
             Poll::Ready(None) => return PipelineOutcome::RunSerially(None),
@@ -138,21 +138,10 @@ impl LockClient {
             user: &callers.event_client.user,
             waiting_client: may_begin_wait.then_some(&callers.event_client.label),
             follows_blocking_call: order.is_blocking(),
+            is_held_back: ticket.is_held_back(),
         };
-        let mut open = loop {
-            let Some(mut open) = UnsentBatch::take_or_create(lock_service, &ticket, order, callers) else {
-                return PipelineOutcome::Blocked;
-            };
-            match lock_service.submit(&mut open.batch, submitter, &callers.as_service, request) {
-                None => break open,
-                Some(returned) => request = returned,
-            }
-            // The call cannot join this batch. The next one is empty, and takes it unless a blocking call comes before it.
-            order.mark_command_follows();
-            open.send();
-            if !order.check_unblocked() {
-                return PipelineOutcome::Blocked;
-            }
+        let Some(mut open) = UnsentBatch::with_call(lock_service, (&ticket, order), callers, submitter, request) else {
+            return PipelineOutcome::Blocked;
         };
         set_nx.inspect(|found| RuleCounts::increment(&found.rule.counts.intercepted_set_nx));
         if matches!(wait_mode, WaitMode::Blocking { .. }) && ticket.has_slot() {
@@ -163,6 +152,10 @@ impl LockClient {
         let is_closed = open.batch.is_closed();
         let reply_slot = ticket.enter(command, &open.pipeline_position);
         open.reply_targets.push(pipelined.reply_target(callers, call, reply_slot));
+        if ticket.is_held_back() {
+            ticket.hold_back(command.len(), move || open.send());
+            return PipelineOutcome::InFlight;
+        }
         open.defer_or_send(link, order, is_followed);
         if is_closed {
             // A call without a script has been answered by now, or continues as a future that needs the session's waker.

@@ -6,24 +6,25 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use smallvec::SmallVec;
 
 use super::LockClient;
 use super::callers::LockCallers;
 use super::filter::LockCommandFilter;
-use crate::session::backend::Ticket;
-use crate::session::client::{DelayedOutput, WithheldReply};
+use crate::session::backend::{CommandKind, Effect, Ticket};
+use crate::session::client::{DelayedOutput, ReplyRun, WithheldReply};
 use crate::session::{Client, Connection, DedicatedBackend, Disconnected, SerialError, SerialResult, SessionAuth};
 use crate::wire::encoded;
 use lockgate_core::domain::Db;
 use lockgate_engine::{
-    AdmissionCallers, EventClient, LockKeyRule, LockKeyRules, Observation, RuleEffect, SentWrite, WriteCommand,
-    WritePlan, WriteSource,
+    AdmissionCallers, EventClient, LockKeyRule, LockKeyRules, LockUse, Observation, RuleEffect, SentWrite,
+    WriteCommand, WritePlan, WriteSource,
 };
 use lockgate_resp::commands::CommandEntry;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::CallError;
-use lockgate_upstream::link::{ReplyLoss, ReplySink};
+use lockgate_upstream::link::{Link, ReplyLoss, ReplySink};
 
 /// The session that is about to forward a command.
 pub struct Sender<'a> {
@@ -236,9 +237,40 @@ impl LockClient {
     }
 }
 
+/// What the order of an observed command depends on. It outlives the observation, which is consumed when the command is sent.
+pub struct ObservedEffect {
+    kind: CommandKind,
+    keys: SmallVec<u64, 2>,
+}
+
+impl ObservedEffect {
+    pub fn of(observation: &Observation) -> ObservedEffect {
+        let kind = match observation.lock_use() {
+            _ if observation.is_read() => CommandKind::Data,
+            _ if !observation.is_admitted() => CommandKind::Undecided,
+            LockUse::Acquire => CommandKind::Acquire,
+            LockUse::Release => CommandKind::Release,
+            LockUse::Unknown => CommandKind::Lock,
+        };
+        ObservedEffect { kind, keys: observation.key_hashes().collect() }
+    }
+
+    pub fn with_command<'a>(&'a self, db: Db, command: &'a [u8]) -> Effect<'a> {
+        match self.kind {
+            CommandKind::Data => Effect::OnData(db, command),
+            kind => Effect::OnLocks(kind, &self.keys),
+        }
+    }
+}
+
 /// Sends `command` on a shared link between the reads of its keys. The client gets its reply after them.
-pub fn send_observed(observation: Observation, command: &[u8], callers: &LockCallers, ticket: Ticket<'_>) {
-    let (link, run) = ticket.begin_run();
+pub fn send_observed(observation: Box<Observation>, command: &[u8], callers: &Rc<LockCallers>, ticket: Ticket<'_>) {
+    let run = ticket.begin_run();
+    let callers = callers.clone();
+    ticket.send_with(command, move |link, command| send_between_reads(*observation, command, &callers, link, run));
+}
+
+fn send_between_reads(observation: Observation, command: &[u8], callers: &LockCallers, link: &Rc<Link>, run: ReplyRun) {
     let is_admitted = observation.is_admitted();
     let send = |sink: &_| if is_admitted { link.send_admitted(command, sink) } else { link.send(command, sink, 1) };
     if observation.is_read() {

@@ -4,14 +4,15 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use super::call_order::{CallOrder, NewCall, WaitMode};
-use super::effect_order::CommandKind;
+use super::effect_order::{CommandKind, Effect, Kinds};
+use super::held_commands::{Clearance, HeldCommands};
 use super::links::SharedLinks;
 use super::script_order::CallSlot;
 use crate::session::client::{ReplyRun, ReplySlot};
 use crate::session::{Client, ClientOutput, Disconnected, SessionAuth};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::link::scripts::PipelinePosition;
-use lockgate_upstream::link::{Link, Transaction};
+use lockgate_upstream::link::{Link, ReplySink, Transaction};
 use lockgate_upstream::links::pools::Lane;
 
 /// Sends one command with its ticket.
@@ -22,12 +23,15 @@ pub struct Admission<'a> {
     client: &'a Client,
     /// `None` until the session's first lock call.
     calls: Option<&'a CallOrder>,
+    /// `None` unless the upstream is sharded.
+    held: Option<&'a HeldCommands>,
 }
 
 impl<'a> Admission<'a> {
     #[inline]
     pub fn new(links: &'a mut SharedLinks, client: &'a Client) -> Self {
-        Admission { links, client, calls: client.call_order() }
+        let held = links.is_sharded().then(|| client.start_held_commands());
+        Admission { links, client, calls: client.call_order(), held }
     }
 
     #[inline]
@@ -49,16 +53,38 @@ impl<'a> Admission<'a> {
         if !self.has_pending_replies() {
             self.links.unbind_link();
         }
-        match self.links.effect_order.link() {
+        match &self.links.bound_link {
             Some(link) if !link.is_usable() => self.wait_for_replies(),
             _ => Poll::Ready(()),
         }
     }
 
-    /// Whether a command of this kind has to wait for all pending replies. For work that must not be done twice, such as planning a write.
+    /// Whether `effect` has to wait for all pending replies. For work that must not be done twice, such as planning a write.
     #[inline]
-    pub fn must_wait(&self, kind: CommandKind) -> bool {
-        self.links.effect_order.must_wait(kind, self.has_pending_replies(), || self.links.is_sharded())
+    pub fn must_wait(&self, effect: Effect<'_>) -> bool {
+        self.find_clearance(effect) == Clearance::Wait
+    }
+
+    #[inline]
+    fn find_clearance(&self, effect: Effect<'_>) -> Clearance {
+        let can_hold = || self.links.bound_link.as_ref().is_some_and(|link| link.cluster_router().is_some());
+        self.held.map_or(Clearance::Send, |held| held.find_clearance(effect, can_hold(), &self.client.output))
+    }
+
+    /// How a command with this `clearance` is held back, if it is.
+    #[inline]
+    fn to_delay(&self, kind: CommandKind, clearance: Clearance) -> Option<Delay<'a>> {
+        let Clearance::Hold(predecessors) = clearance else { return None };
+        self.held.map(|held| Delay { held, kind, predecessors })
+    }
+
+    /// Whether a command that is no lock call may follow the lock scripts in flight on `link`.
+    #[inline]
+    fn check_scripts(&self, kind: CommandKind, link: &Link) -> bool {
+        self.calls.is_none_or(|calls| match kind {
+            CommandKind::Data | CommandKind::Release if self.held.is_some() => calls.check_unblocked(),
+            _ => calls.check_other_command(link),
+        })
     }
 
     /// Moves to the links for scripts. The unsent commands before a script, and those behind it, go on its link.
@@ -77,15 +103,16 @@ impl<'a> Admission<'a> {
         &mut self,
         cx: &mut Context<'_>,
         auth: &SessionAuth,
-        (count, kind): (u32, CommandKind),
+        (count, effect): (u32, Effect<'_>),
         send: impl FnOnce(Ticket<'_>),
     ) -> Poll<Result<(), Disconnected>> {
         // This comes first: if the commands wait for the lock calls' replies anyway, their scripts need not be prepared for followers.
-        if self.must_wait(kind) {
+        let clearance = self.find_clearance(effect);
+        if clearance == Clearance::Wait {
             return self.wait_for_replies();
         }
-        let bound_link = self.links.effect_order.link();
-        if self.calls.zip(bound_link).is_some_and(|(calls, link)| !calls.check_other_command(link)) {
+        let bound_link = self.links.bound_link.as_ref();
+        if bound_link.is_some_and(|link| !self.check_scripts(effect.kind(), link)) {
             return Poll::Pending;
         }
         let output = &self.client.output;
@@ -101,8 +128,9 @@ impl<'a> Admission<'a> {
                 }
             },
         };
-        send(Ticket { link: &link, output });
-        self.links.effect_order.on_send(link, kind);
+        send(Ticket { link: &link, output, delay: self.to_delay(effect.kind(), clearance) });
+        self.held.inspect(|held| held.record(effect, output));
+        self.links.bound_link = Some(link);
         Poll::Ready(Ok(()))
     }
 
@@ -115,40 +143,78 @@ impl<'a> Admission<'a> {
         if !calls.check_call(call) {
             return Poll::Pending;
         }
-        if (needs_empty_pipeline && self.has_pending_replies()) || self.must_wait(CommandKind::Lock) {
+        let clearance = self.find_clearance(Effect::OnLocks(call.kind, &[call.key_hash]));
+        if (needs_empty_pipeline && self.has_pending_replies()) || clearance == Clearance::Wait {
             return self.wait_for_replies();
         }
-        let link = match self.links.effect_order.link() {
+        let delay = self.to_delay(call.kind, clearance);
+        let link = match &self.links.bound_link {
             Some(link) if self.has_pending_replies() => Some(link).filter(|link| link.is_open()).cloned(),
             _ => self.links.open_lock_link().inspect(|_| self.client.mark_servers_used()),
         };
         Poll::Ready(link.map(|link| {
             let slot = link.cluster_router().map(|_| Slot::for_key(key));
-            let link = self.links.effect_order.on_send(link, CommandKind::Lock);
-            CallTicket { link, output: &self.client.output, calls, call, slot }
+            let link = self.links.bound_link.insert(link);
+            CallTicket { link, output: &self.client.output, calls, call, slot, held: self.held, delay }
         }))
     }
 }
 
-/// The permission to send commands on a link now.
+/// The part of a ticket whose commands are held back.
+#[derive(Clone, Copy)]
+struct Delay<'a> {
+    held: &'a HeldCommands,
+    kind: CommandKind,
+    predecessors: Kinds,
+}
+
+impl Delay<'_> {
+    fn hold(self, len: usize, output: &ClientOutput, send: impl FnOnce() + 'static) {
+        self.held.hold((self.kind, self.predecessors), len, output, Box::new(send));
+    }
+}
+
+/// The permission to send commands on a link. They leave now, or when the earlier ones that they follow have been answered.
 pub struct Ticket<'a> {
     link: &'a Rc<Link>,
     output: &'a Rc<ClientOutput>,
+    delay: Option<Delay<'a>>,
 }
 
-impl<'a> Ticket<'a> {
+impl Ticket<'_> {
     #[inline]
     pub fn forward(self, commands: &[u8], count: u32) {
-        self.output.forward(self.link, commands, count);
+        if self.delay.is_none() {
+            return self.output.forward(self.link, commands, count);
+        }
+        let sink: Rc<dyn ReplySink> = Rc::new(self.output.begin_run(count));
+        self.send_with(commands, move |link, commands| link.send(commands, &sink, count));
     }
 
     pub fn forward_transaction(self, transaction: &Transaction<'_>) {
-        self.output.forward_transaction(self.link, transaction);
+        if self.delay.is_none() {
+            return self.output.forward_transaction(self.link, transaction);
+        }
+        let Transaction { before_exec, exec, count, slot } = *transaction;
+        let exec = exec.to_vec();
+        let sink: Rc<dyn ReplySink> = Rc::new(self.output.begin_run(count));
+        self.send_with(before_exec, move |link, before_exec| {
+            link.send_transaction(&Transaction { before_exec, exec: &exec, count, slot }, &sink);
+        });
     }
 
-    /// For one command that the caller puts on the link itself. Returns the link, and the place of the reply.
-    pub fn begin_run(self) -> (&'a Rc<Link>, ReplyRun) {
-        (self.link, self.output.begin_run())
+    /// The place of the reply to one command, which [`Self::send_with`] then sends.
+    pub fn begin_run(&self) -> ReplyRun {
+        self.output.begin_run(1)
+    }
+
+    /// Has `send` put `commands` on the link.
+    #[inline]
+    pub fn send_with(self, commands: &[u8], send: impl FnOnce(&Rc<Link>, &[u8]) + 'static) {
+        let Some(delay) = self.delay else { return send(self.link, commands) };
+        let link = self.link.clone();
+        let commands = commands.to_vec();
+        delay.hold(commands.len(), self.output, move || send(&link, &commands));
     }
 }
 
@@ -159,6 +225,8 @@ pub struct CallTicket<'a> {
     calls: &'a CallOrder,
     call: NewCall,
     slot: CallSlot,
+    held: Option<&'a HeldCommands>,
+    delay: Option<Delay<'a>>,
 }
 
 impl<'a> CallTicket<'a> {
@@ -179,7 +247,23 @@ impl<'a> CallTicket<'a> {
         if open.is_some_and(|open| self.calls.is_newest_call_in(open)) {
             return Some(false);
         }
-        self.calls.check_new_script(self.slot).then(|| self.output.pending_replies() > 0)
+        (self.is_held_back() || self.calls.check_new_script(self.slot)).then(|| self.output.pending_replies() > 0)
+    }
+
+    /// Whether the call is a release that has to be passed to [`Self::hold_back`].
+    #[inline]
+    pub fn is_held_back(&self) -> bool {
+        self.delay.is_some()
+    }
+
+    /// Has `send` called when the call, which has `len` bytes and has [entered](Self::enter), is due.
+    pub fn hold_back(self, len: usize, send: impl FnOnce() + 'static) {
+        self.delay.expect("the call is held back").hold(len, self.output, send);
+    }
+
+    /// For a call that turns out to need sending at once. Has the session woken when no replies are pending.
+    pub fn wait_for_replies(&self) {
+        self.output.wake_at_pending_count(0);
     }
 
     /// Whether a command that depends on the call is likely to follow. It may not have been read yet, so one is assumed if the client pipelines.
@@ -190,9 +274,12 @@ impl<'a> CallTicket<'a> {
 
     /// Records that the call with this `command` is part of the script at `position`. Returns the place of its reply.
     #[inline]
-    pub fn enter(self, command: &[u8], position: &Rc<PipelinePosition>) -> ReplySlot {
+    pub fn enter(&self, command: &[u8], position: &Rc<PipelinePosition>) -> ReplySlot {
+        let NewCall { kind, key_hash, .. } = self.call;
         let reply_slot = self.output.reserve();
-        self.calls.on_call(self.call, command, reply_slot.position(), (position, self.slot));
+        let script = (!self.is_held_back()).then_some((position, self.slot));
+        self.calls.on_call(self.call, command, reply_slot.position(), script);
+        self.held.inspect(|held| held.record(Effect::OnLocks(kind, &[key_hash]), self.output));
         reply_slot
     }
 }

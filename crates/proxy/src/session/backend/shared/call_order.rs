@@ -8,9 +8,11 @@ use futures_util::future::LocalBoxFuture;
 
 use super::blocking::{BlockingCalls, Turn, WaitingCall};
 use super::calls_in_flight::CallsInFlight;
+use super::effect_order::CommandKind;
 use super::script_order::{CallSlot, ScriptOrder};
 use crate::session::client::Position;
 use lockgate_engine::{LockAnswer, Request};
+use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_upstream::link::Link;
 use lockgate_upstream::link::scripts::PipelinePosition;
 
@@ -24,7 +26,7 @@ pub enum WaitMode {
 
 impl WaitMode {
     #[inline]
-    pub fn of(request: &Request, command: &[u8]) -> WaitMode {
+    fn of(request: &Request, command: &[u8]) -> WaitMode {
         match () {
             () if request.may_wait() => WaitMode::Blocking { command_len: command.len() },
             () if request.is_async() => WaitMode::Async,
@@ -39,6 +41,22 @@ pub struct NewCall {
     pub key_hash: u64,
     pub is_set_nx: bool,
     pub wait_mode: WaitMode,
+    pub kind: CommandKind,
+}
+
+impl NewCall {
+    #[inline]
+    pub fn new(key_hash: u64, request: &Request, command: &[u8]) -> NewCall {
+        let wait_mode = WaitMode::of(request, command);
+        let kind = match request {
+            _ if wait_mode != WaitMode::None => CommandKind::Lock,
+            Request::SetNx(..) => CommandKind::Acquire,
+            Request::Lock(_, LockCommand::Acquire(args)) if args.mode.is_exclusive() => CommandKind::Acquire,
+            Request::Lock(_, LockCommand::Release { .. }) => CommandKind::Release,
+            Request::Lock(..) => CommandKind::Lock,
+        };
+        NewCall { key_hash, is_set_nx: matches!(request, Request::SetNx(..)), wait_mode, kind }
+    }
 }
 
 #[derive(Default)]
@@ -113,22 +131,29 @@ impl CallOrder {
 
     #[inline]
     pub(super) fn expects_later_command(&self, slot: CallSlot, has_pending_replies: bool) -> bool {
-        (has_pending_replies || self.stalled_command.get().is_some()) && self.scripts.borrow().expects_dependent(slot)
+        slot.is_none() && (has_pending_replies || self.stalled_command.get().is_some())
     }
 
+    /// A call that is held back has no `script` in the order of scripts. Only the commands on its key follow it, and they wait for its reply.
     #[inline]
     pub(super) fn on_call(
         &self,
         call: NewCall,
         command: &[u8],
         reply: Position,
-        (position, slot): (&Rc<PipelinePosition>, CallSlot),
+        script: Option<(&Rc<PipelinePosition>, CallSlot)>,
     ) {
         if let WaitMode::Blocking { .. } = call.wait_mode {
             self.blocking.borrow_mut().on_call(command);
         }
         self.in_flight.borrow_mut().add(call.key_hash, call.is_set_nx);
-        self.scripts.borrow_mut().on_call(reply, position, slot);
+        if let Some((position, slot)) = script {
+            self.scripts.borrow_mut().on_call(reply, position, slot);
+            // On a connection that tasks share, the next command usually comes when the script has been sent.
+            if self.scripts.borrow().expects_dependent() {
+                self.mark_command_follows();
+            }
+        }
         self.stalled_command.set(None);
     }
 }

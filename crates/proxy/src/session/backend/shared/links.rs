@@ -6,7 +6,6 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::LocalBoxFuture;
 
-use super::effect_order::EffectOrder;
 use crate::session::{Client, ClientOutput, Disconnected, SessionAuth};
 use crate::wire::error_reply;
 use crate::worker::Worker;
@@ -27,7 +26,8 @@ pub struct SharedLinks {
     lane: Lane,
     /// Set while commands are waiting for a link to connect.
     connecting_link: Option<LocalBoxFuture<'static, Result<Rc<Link>, NoLinkError>>>,
-    pub(super) effect_order: EffectOrder,
+    /// The link of the pending replies. The session uses no other until they have arrived.
+    pub(super) bound_link: Option<Rc<Link>>,
     /// A big reply arrived, so the session has to move to a dedicated link.
     pub had_big_reply: bool,
 }
@@ -36,19 +36,12 @@ impl SharedLinks {
     pub fn new(client: &Client, key: &LinkKey) -> SharedLinks {
         let master = client.worker.links();
         let pool = master.pool(key.clone());
-        SharedLinks {
-            master,
-            pool,
-            lane: Lane::Data,
-            connecting_link: None,
-            effect_order: EffectOrder::default(),
-            had_big_reply: false,
-        }
+        SharedLinks { master, pool, lane: Lane::Data, connecting_link: None, bound_link: None, had_big_reply: false }
     }
 
     /// Sends further commands with the identity, database and protocol in `key`. No replies may be pending.
     pub fn set_link_key(&mut self, worker: &Worker, key: &LinkKey) {
-        self.effect_order.unbind_link();
+        self.bound_link = None;
         self.select_pool(worker, key);
     }
 
@@ -67,7 +60,7 @@ impl SharedLinks {
 
     /// Lets the next command choose any link. No replies may be pending.
     pub(super) fn unbind_link(&mut self) {
-        self.effect_order.unbind_link();
+        self.bound_link = None;
         if self.connecting_link.is_none() {
             self.lane = Lane::Data;
         }
@@ -85,7 +78,7 @@ impl SharedLinks {
     /// `Pending` while the link that owes this session replies has too many unwritten bytes.
     #[inline]
     pub fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let Some(link) = self.effect_order.link().filter(|link| link.backlog() > BACKLOG_MAX_BYTES) else {
+        let Some(link) = self.bound_link.as_ref().filter(|link| link.backlog() > BACKLOG_MAX_BYTES) else {
             return Poll::Ready(());
         };
         link.wake_when_writable(cx.waker());
@@ -106,7 +99,7 @@ impl SharedLinks {
     pub(super) fn switch_lane(&mut self, lane: Lane) {
         if self.lane != lane {
             self.lane = lane;
-            self.effect_order.unbind_link();
+            self.bound_link = None;
             self.connecting_link = None;
         }
     }

@@ -2,7 +2,8 @@
 //!
 //! A script sent by digest may have to be resent, so nothing that depends on its order follows it until its reply arrives. If such a command
 //! is expected, the script is sent as text instead ([`PipelinePosition`]). Every later command depends on it, except a lock call in
-//! another slot of a cluster: that may go to another master, so no client can rely on their order.
+//! another slot of a cluster: that may go to another master, so no client can rely on their order. On a sharded upstream, commands on data and
+//! libraries' releases follow only the [order of effects](super::effect_order).
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -78,8 +79,8 @@ impl ScriptOrder {
         must_wait
     }
 
-    /// Whether a command behind a lock call in `slot` is likely to depend on it.
-    pub fn expects_dependent(&self, slot: CallSlot) -> bool {
-        slot.is_none() || self.calls_expecting_dependent > 0
+    /// Whether a command has depended on a script in flight lately, so that another is likely to.
+    pub fn expects_dependent(&self) -> bool {
+        self.calls_expecting_dependent > 0
     }
 }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 const IDLE_CAPACITY_MAX: usize = 64;
 
 /// An entry's place in the queue. Positions are never reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position(u64);
 
 /// Commands and replies do not match. A client that read on would take a reply for that of another command.
@@ -58,9 +58,15 @@ impl ReplyQueue {
         self.entries.iter().any(|entry| entry.buffered.starts_with(b":"))
     }
 
+    /// The position of the latest entry, even if it has left the queue.
+    #[inline]
+    pub fn last_position(&self) -> Position {
+        Position((self.front_position + self.entries.len() as u64).wrapping_sub(1))
+    }
+
     #[inline]
     pub fn is_last(&self, position: Position) -> bool {
-        position.0 + 1 == self.front_position + self.entries.len() as u64
+        position == self.last_position()
     }
 
     #[inline]
@@ -73,7 +79,7 @@ impl ReplyQueue {
     pub fn enter(&mut self, count: u64) -> Position {
         assert!(count > 0, "an empty entry would never leave the queue");
         self.entries.push_back(Entry { missing: count, buffered: Vec::new(), is_mid_frame: false });
-        Position(self.front_position + self.entries.len() as u64 - 1)
+        self.last_position()
     }
 
     /// Adds `count` commands to the entry at `position`. Returns `false` if it has left the queue, or another command has come since.

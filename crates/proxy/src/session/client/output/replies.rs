@@ -42,9 +42,9 @@ impl ClientOutput {
         Some(sink)
     }
 
-    /// Enters one command that the caller sends on a shared link itself.
-    pub fn begin_run(self: &Rc<Self>) -> ReplyRun {
-        ReplyRun(self.enter(1))
+    /// Enters `count` commands that the caller sends on a shared link itself.
+    pub fn begin_run(self: &Rc<Self>, count: u32) -> ReplyRun {
+        ReplyRun(self.enter(count))
     }
 
     /// Enters one command whose reply Lockgate makes later.
@@ -123,6 +123,9 @@ impl Place {
     fn write_pending(&self, bytes: &[u8], completed: u32) {
         if self.write(bytes, completed) {
             self.output.pending_replies.set(self.output.pending_replies.get() - u64::from(completed));
+            if self.output.wakes_on_each_reply.get() {
+                self.output.wake();
+            }
         }
     }
 

@@ -62,6 +62,7 @@ pub struct ClientOutput {
     pub(super) pending_replies: Cell<u64>,
     /// The session is woken when at most this many replies are pending.
     wake_threshold: Cell<Option<u64>>,
+    pub(super) wakes_on_each_reply: Cell<bool>,
     pub(super) state: Cell<OutputState>,
     /// If an upstream reply is lost, the client is disconnected instead of getting an error reply.
     disconnect_on_outage: bool,
@@ -116,6 +117,7 @@ impl ClientOutput {
             entered: Cell::default(),
             pending_replies: Cell::new(0),
             wake_threshold: Cell::new(None),
+            wakes_on_each_reply: Cell::new(false),
             state: Cell::new(OutputState::Open),
             disconnect_on_outage,
             has_logged_in: Cell::new(false),
@@ -147,6 +149,18 @@ impl ClientOutput {
 
     pub fn pending_replies(&self) -> u64 {
         self.pending_replies.get()
+    }
+
+    /// The place of the latest command in the reply queue.
+    #[inline]
+    pub fn last_position(&self) -> Position {
+        self.queue.borrow().last_position()
+    }
+
+    /// Whether the replies at `position` have arrived, although they may still wait for earlier ones.
+    #[inline]
+    pub fn is_answered(&self, position: Position) -> bool {
+        self.queue.borrow().is_complete(position)
     }
 
     /// Whether a `lock.lost` push can be sent before the pending replies. It must not split a reply, or overtake the grant of its lock.
@@ -191,6 +205,14 @@ impl ClientOutput {
 
     pub fn wake_at_pending_count(&self, pending_replies: u64) {
         self.wake_threshold.set(Some(pending_replies));
+    }
+
+    pub fn set_wake_on_each_reply(&self, wakes: bool) {
+        self.wakes_on_each_reply.set(wakes);
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.state.get() == OutputState::Open
     }
 
     /// Whether the connection must be closed: the client is disconnected, or a pending reply will never arrive.
