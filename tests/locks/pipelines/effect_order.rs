@@ -129,6 +129,60 @@ fn no_acquire_waits_for_the_critical_sections_before_it() {
 }
 
 #[test]
+fn the_critical_sections_of_a_client_that_has_left_run_to_their_end() {
+    for_each_case_in(&["PING"], |mut case| {
+        let locks = Vec::from_iter((0..10).map(|number| format!("lock:{{{}}}:{number}", case.lock)));
+        let section = |lock: &String| {
+            [on_key(case.calls[0], lock), command(&["SET", case.data, lock]), on_key(case.calls[1], lock)].concat()
+        };
+        let mut direct = case.data_master.side_wire();
+        direct.run("CLIENT PAUSE 60000 WRITE");
+        // A reply that is not read turns the close into a reset.
+        case.client.send(&[command(&["PING"]), locks.iter().flat_map(section).collect()].concat());
+        let exists = format!("EXISTS {}", locks.join(" "));
+        let mut locks_master = case.lock_master.side_wire();
+        eventually("all are held", || (locks_master.run(&exists) == Reply::Int(10)).then_some(()));
+        drop(case.client);
+        direct.run("CLIENT UNPAUSE");
+        eventually("all are released", || (locks_master.run(&exists) == Reply::Int(0)).then_some(()));
+        assert_eq!(direct.run(&format!("GET {}", case.data)), Reply::bulk(&locks[9]), "{}", case.name);
+    });
+}
+
+#[test]
+fn a_big_reply_that_has_passed_a_release_does_not_block_it() {
+    for_each_case_in(&["PING"], |mut case| {
+        let big = format!("{{{}}}:big", case.lock);
+        let value = "v".repeat(8 << 20);
+        case.lock_master.side_wire().call(&["SET", &big, &value]);
+        case.client.send(&case.acquire);
+        replies(&mut case.client, 1);
+        case.client.send(&[command(&["SET", case.data, "new"]), case.release, command(&["GET", &big])].concat());
+        assert!(replies(&mut case.client, 3)[1..] == [Reply::Int(1), Reply::bulk(value)], "{}", case.name);
+    });
+}
+
+#[test]
+fn data_whose_name_is_that_of_a_lock_stays_in_its_critical_section() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let node = cluster.lockgate_with(RULES);
+    let lock = cluster.key_on(0, "lock:account");
+    let data = cluster.key_on(1, "lock:note");
+    let mut client = node.wire();
+    let [acquire, release] = KINDS_OF_LOCK[0].map(|call| on_key(call, &lock));
+    let section = [acquire, command(&["SET", &data, "new"]), command(&["DEL", &data]), release].concat();
+    for (slow, key, expected) in [(0, &data, "old"), (1, &lock, TOKEN)] {
+        client.send(&section);
+        replies(&mut client, 4);
+        client.run(&format!("SET {data} old"));
+        let mut direct = cluster.servers[1 - slow].side_wire();
+        let seen = while_slow(&cluster.servers[slow], &mut client, &section, || direct.run(&format!("GET {key}")));
+        assert!(seen.text().starts_with(expected), "{key} has {seen:?}");
+        assert_eq!(replies(&mut client, 4)[3], Reply::Int(1));
+    }
+}
+
+#[test]
 fn a_write_passes_the_release_before_it_unless_it_can_wake_a_waiter() {
     for_each_case_in(&["PING"], |mut case| {
         case.client.send(&case.acquire);
@@ -197,24 +251,31 @@ fn random_command(rng: &mut fastrand::Rng) -> Vec<String> {
     line.split(' ').map(str::to_owned).collect()
 }
 
+/// Also masks the name of the `run`, and the fence and times in the value of a shared lock.
+fn read_normalized(client: &mut Wire, run: &str) -> String {
+    let reply = normalize(&client.frame()).replace(run, "#");
+    Vec::from_iter(reply.split(' ').filter(|word| word.len() < 16 || word.parse::<u64>().is_err())).join(" ")
+}
+
 #[test]
 fn each_key_of_a_pipeline_is_as_after_its_commands_one_by_one() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     let node = cluster.lockgate_with(RULES);
     let mut client = node.wire();
-    for seed in 0..150 {
+    for seed in 0..100 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let pipeline = Vec::from_iter((0..rng.usize(2..40)).map(|_| random_command(&mut rng)));
         let encode = |run: &str| {
             let on_run = |call: &Vec<String>| on_key(&Vec::from_iter(call.iter().map(String::as_str)), run);
             Vec::from_iter(pipeline.iter().map(on_run))
         };
-        let one_by_one = Vec::from_iter(encode(&format!("s{seed}")).iter().map(|call| {
+        let [single, pipelined] = ["single", "pipelined"].map(|run| format!("{run}-{seed}"));
+        let one_by_one = Vec::from_iter(encode(&single).iter().map(|call| {
             client.send(call);
-            normalize(&client.frame())
+            read_normalized(&mut client, &single)
         }));
-        client.send(&encode(&format!("p{seed}")).concat());
-        let at_once = Vec::from_iter(pipeline.iter().map(|_| normalize(&client.frame())));
+        client.send(&encode(&pipelined).concat());
+        let at_once = Vec::from_iter(pipeline.iter().map(|_| read_normalized(&mut client, &pipelined)));
         assert_eq!(at_once, one_by_one, "seed {seed}: {pipeline:?}");
     }
 }

@@ -118,7 +118,7 @@ impl Batch {
             Request::Lock(key, command) => batcher.admission.admit_command(user, key.as_ref(), command),
             Request::SetNx(key, set_nx) => batcher.set_nx.admit(user, key, set_nx),
         };
-        let may_share = admitted.is_ok() && may_share_script(batcher, &request);
+        let may_share = admitted.is_ok() && may_share_script(batcher, submitter, &request);
         let needs_script = submitter.follows_blocking_call || submitter.is_held_back || !self.calls.is_empty();
         if !may_share && needs_script {
             return Some(request);
@@ -226,7 +226,7 @@ impl Batch {
 
 /// Whether the script of `request`, if it has one, may be that of other calls too.
 #[inline]
-fn may_share_script(batcher: &Batcher, request: &Request) -> bool {
+fn may_share_script(batcher: &Batcher, submitter: Submitter<'_>, request: &Request) -> bool {
     let Batcher { node, wait_queues, holds, .. } = batcher;
     let Node { clock, store, .. } = &**node;
     // After a failover, a repeat needs the fence of this node's hold, and only a batch of one carries that.
@@ -237,7 +237,7 @@ fn may_share_script(batcher: &Batcher, request: &Request) -> bool {
         }
         Request::SetNx(key, _) => store.may_share_script(key) && !needs_fence(key),
         Request::Lock(Some(key), LockCommand::Release { .. }) => {
-            store.may_share_script(key) && wait_queues.is_key_idle(key)
+            store.may_share_script(key) && (submitter.follows_call_on_key || wait_queues.is_key_idle(key))
         }
         Request::Lock(..) => false,
     }

@@ -121,8 +121,7 @@ impl LockService {
     ) -> LocalBoxFuture<'a, LockAnswer> {
         let batcher = &self.batcher;
         let mut batch = self.new_batch();
-        let submitter =
-            Submitter { user: &ctx.user, waiting_client: None, follows_blocking_call: false, is_held_back: false };
+        let submitter = Submitter { user: &ctx.user, ..Submitter::default() };
         let returned = batch.add(batcher, submitter, &ctx.service_link, request);
         debug_assert!(returned.is_none(), "an empty batch takes every request");
         let finish = move |mut replies: BatchReplies, is_connected| -> LocalBoxFuture<'a, LockAnswer> {

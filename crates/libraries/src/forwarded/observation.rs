@@ -145,6 +145,9 @@ pub enum LockUse {
     Acquire,
     /// It ends a hold on its only key, or at most extends that hold.
     Release,
+    /// It tries to take several keys, or does something else to the hold whose token it has.
+    Other,
+    /// Its keys may have data.
     Unknown,
 }
 

@@ -124,6 +124,7 @@ impl WriteObserver {
         let tokens = command.carried_values().iter().map(|&(at, token)| (at, token.into())).collect();
         let lock_use = match &keys[..] {
             [(key, interest)] if command.keys().nth(1).is_none() => find_lock_use(context, key, interest),
+            [(_, first), ..] if first.attempt.is_some() => LockUse::Other,
             _ => LockUse::Unknown,
         };
         let mut observation = Observation::new(self.targets.clone(), source.client(), keys, tokens, command.kind);
@@ -135,11 +136,15 @@ impl WriteObserver {
 /// A script's text may be unknown. But one that gets nothing besides the token of the present holder cannot be a new attempt.
 fn find_lock_use(context: WriteContext<'_, '_>, key: &ObservedKey, interest: &KeyInterest) -> LockUse {
     let command = context.command;
-    let is_from_holder = || key.leased_tokens != 0 || context.source.has_call_on(key.key.cached_hash());
+    let is_being_taken = || context.source.has_call_on(key.key.cached_hash());
+    let is_held = || key.record.is_some() || interest.own_value.is_some() || is_being_taken();
+    let is_from_holder = || key.leased_tokens != 0 || (!command.carried_values().is_empty() && is_being_taken());
     match command.kind {
         _ if interest.attempt.is_some() || interest.taking.is_some_and(|attempt| attempt.is_set_nx) => LockUse::Acquire,
-        WriteKind::Delete => LockUse::Release,
-        _ if interest.taking.is_none() && command.is_likely_deletion() && is_from_holder() => LockUse::Release,
-        _ => LockUse::Unknown,
+        WriteKind::Delete if is_held() => LockUse::Release,
+        WriteKind::Expire if is_held() => LockUse::Other,
+        _ if !is_from_holder() => LockUse::Unknown,
+        _ if interest.taking.is_none() && command.is_likely_deletion() => LockUse::Release,
+        _ => LockUse::Other,
     }
 }

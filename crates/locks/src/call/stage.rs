@@ -8,7 +8,7 @@ use lockgate_node::error::LockError;
 use super::attempt::{Attempt, AttemptResult};
 
 /// The client that adds a request to a batch.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub struct Submitter<'a> {
     pub user: &'a [u8],
     /// Set if an acquire with `WAIT` may make its first attempt in the batch. Nothing can end such a call before the batch's reply.
@@ -18,6 +18,8 @@ pub struct Submitter<'a> {
     pub follows_blocking_call: bool,
     /// The batch is sent only when earlier commands have been answered. The request is taken only if nothing waits for it meanwhile.
     pub is_held_back: bool,
+    /// It is held back until the client's call on the same key has ended, so that call does not count as waiting for it.
+    pub follows_call_on_key: bool,
 }
 
 /// How far a pending call has come.

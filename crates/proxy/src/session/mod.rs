@@ -22,6 +22,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 pub(crate) use self::auth::ClientCertificate;
 use self::auth::{
@@ -46,6 +47,9 @@ pub use self::auth::SignInError;
 pub use self::locks::run_as_service;
 #[cfg(feature = "testing")]
 pub use self::serial::PANIC_TEST_COMMAND;
+
+/// How long the held commands of a client that has left wait for the replies before them.
+const REMAINING_COMMANDS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Routes the commands of one client connection.
 struct Session {
@@ -106,6 +110,9 @@ pub(crate) async fn serve_session(
         })
         .await;
     }
+    if session.has_held_commands() {
+        Box::pin(session.send_remaining_commands()).await;
+    }
     if worker.shared.link_settings.has_link_per_client
         || session.conn.dedicated().is_some_and(|dedicated| dedicated.is_link_lost)
     {
@@ -142,6 +149,25 @@ impl Session {
             })
             .await?;
         }
+    }
+
+    fn has_held_commands(&self) -> bool {
+        self.conn.client.held_commands().is_some_and(|held| held.has_sendable(&self.conn.client.output))
+    }
+
+    /// Sends the held commands of a client that has left. Its acquires have passed them, and would otherwise never be released.
+    async fn send_remaining_commands(&mut self) {
+        let sent = poll_fn(|cx| {
+            self.poll_commands_under_way(cx);
+            if self.has_held_commands() { Poll::Pending } else { Poll::Ready(()) }
+        });
+        let _ = tokio::time::timeout(REMAINING_COMMANDS_TIMEOUT, sent).await;
+    }
+
+    #[inline]
+    fn poll_commands_under_way(&mut self, cx: &mut Context<'_>) {
+        self.locks.poll(cx);
+        self.conn.client.held_commands().inspect(|held| held.send_due(&self.conn.client.output));
     }
 
     async fn handle_interruption(&mut self, pause: Interruption) -> Result<(), Disconnected> {
@@ -200,8 +226,7 @@ impl Session {
 
     /// Forwards commands and replies until the session has to handle something else.
     fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<Interruption, Disconnected>> {
-        self.locks.poll(cx);
-        self.conn.client.held_commands().inspect(|held| held.send_due(&self.conn.client.output));
+        self.poll_commands_under_way(cx);
         if let Some(call) = self.conn.client.call_order().and_then(CallOrder::take_waiting_call) {
             return Poll::Ready(Ok(Interruption::WaitingCall(call)));
         }

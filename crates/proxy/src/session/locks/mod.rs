@@ -139,6 +139,7 @@ impl LockClient {
             waiting_client: may_begin_wait.then_some(&callers.event_client.label),
             follows_blocking_call: order.is_blocking(),
             is_held_back: ticket.is_held_back(),
+            follows_call_on_key: ticket.is_held_back() && order.has_call_on(call.key_hash),
         };
         let Some(mut open) = UnsentBatch::with_call(lock_service, (&ticket, order), callers, submitter, request) else {
             return PipelineOutcome::Blocked;

@@ -250,7 +250,8 @@ impl ObservedEffect {
             _ if !observation.is_admitted() => CommandKind::Undecided,
             LockUse::Acquire => CommandKind::Acquire,
             LockUse::Release => CommandKind::Release,
-            LockUse::Unknown => CommandKind::Lock,
+            LockUse::Other => CommandKind::Lock,
+            LockUse::Unknown => CommandKind::Undecided,
         };
         ObservedEffect { kind, keys: observation.key_hashes().collect() }
     }

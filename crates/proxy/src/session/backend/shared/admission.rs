@@ -140,14 +140,14 @@ impl<'a> Admission<'a> {
         let calls = self.client.start_call_order();
         // A blocking call comes after nothing but others of its kind, so that no reply is pending when the session has to wait for it.
         let needs_empty_pipeline = matches!(call.wait_mode, WaitMode::Blocking { .. }) && !calls.is_blocking();
-        if !calls.check_call(call) {
+        let clearance = self.find_clearance(Effect::OnLocks(call.kind, &[call.key_hash]));
+        let delay = self.to_delay(call.kind, clearance);
+        if !calls.check_call(call, delay.is_some()) {
             return Poll::Pending;
         }
-        let clearance = self.find_clearance(Effect::OnLocks(call.kind, &[call.key_hash]));
         if (needs_empty_pipeline && self.has_pending_replies()) || clearance == Clearance::Wait {
             return self.wait_for_replies();
         }
-        let delay = self.to_delay(call.kind, clearance);
         let link = match &self.links.bound_link {
             Some(link) if self.has_pending_replies() => Some(link).filter(|link| link.is_open()).cloned(),
             _ => self.links.open_lock_link().inspect(|_| self.client.mark_servers_used()),

@@ -79,11 +79,13 @@ impl CallOrder {
         !self.check_unblocked() || self.is_waiting_for_script()
     }
 
+    /// A call that `is_held_back` is sent only after the calls on its key.
     #[inline]
-    pub(super) fn check_call(&self, call: NewCall) -> bool {
+    pub(super) fn check_call(&self, call: NewCall, is_held_back: bool) -> bool {
         let blocking = self.blocking.borrow();
         let may_follow = matches!(call.wait_mode, WaitMode::Blocking { .. }) && blocking.accepts_follower();
-        let has_room = self.in_flight.borrow().has_room_for(call.key_hash, call.is_set_nx);
+        let in_flight = self.in_flight.borrow();
+        let has_room = !in_flight.is_full() && (is_held_back || in_flight.may_join(call.key_hash, call.is_set_nx));
         self.check(has_room && (may_follow || !blocking.is_blocking()))
     }
 

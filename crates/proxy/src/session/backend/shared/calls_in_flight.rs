@@ -32,8 +32,13 @@ impl CallsInFlight {
     }
 
     #[inline]
-    pub fn has_room_for(&self, key_hash: u64, is_set_nx: bool) -> bool {
-        self.count < CALLS_MAX && self.by_key.get(&key_hash).is_none_or(|calls| calls.are_set_nx && is_set_nx)
+    pub fn is_full(&self) -> bool {
+        self.count >= CALLS_MAX
+    }
+
+    #[inline]
+    pub fn may_join(&self, key_hash: u64, is_set_nx: bool) -> bool {
+        self.by_key.get(&key_hash).is_none_or(|calls| calls.are_set_nx && is_set_nx)
     }
 
     #[inline]

@@ -42,7 +42,7 @@ pub enum CommandKind {
     Release,
     /// Any other call on a lock, such as an extension or a downgrade. It counts as an acquire and as a release.
     Lock,
-    /// A write that is observed because it may turn out to be on a lock or on data.
+    /// A write that may be on a lock or on data, and so counts as all the others.
     Undecided,
 }
 
@@ -228,7 +228,7 @@ mod tests {
         act(Effect::OnLocks(kind, &[LockKey::hash_of(0, &line.as_bytes()[1..])]))
     }
 
-    /// The round trip in which each command can be sent, if all arrive at once.
+    /// The round trip in which each command can be sent, if all arrive at once. As in a session, those of one kind go in their order.
     fn round_trips(lines: &[&str]) -> Vec<usize> {
         let mut order = EffectOrder::default();
         let mut enter = |(place, line): (usize, &&str)| {
@@ -239,11 +239,13 @@ mod tests {
             })
         };
         let predecessors = Vec::from_iter(lines.iter().enumerate().map(&mut enter));
+        let kind_at = |place: usize| with_effect(lines[place], |effect| effect.kind());
         let mut sent_in = vec![0; lines.len()];
         for trip in 1..=lines.len() {
             let answered = BTreeSet::from_iter((0..lines.len()).filter(|place| sent_in[*place] > 0));
             for place in (0..lines.len()).filter(|place| !answered.contains(place)) {
-                if order.is_due(place, predecessors[place], &|place| answered.contains(&place)) {
+                let is_next = (0..place).all(|earlier| sent_in[earlier] > 0 || kind_at(earlier) != kind_at(place));
+                if is_next && order.is_due(place, predecessors[place], &|place| answered.contains(&place)) {
                     sent_in[place] = trip;
                 }
             }

@@ -74,7 +74,7 @@ impl HeldCommands {
         let queue = if kind == CommandKind::Data { &self.data } else { &self.releases };
         queue.borrow_mut().push_back(HeldCommand { place: output.last_position(), predecessors, len, send });
         self.held_bytes.update(|bytes| bytes + len);
-        output.set_wake_on_each_reply(true);
+        output.set_holding_commands(true);
     }
 
     /// Sends the commands whose predecessors have been answered. The session calls this whenever it is polled.
@@ -84,20 +84,25 @@ impl HeldCommands {
             return;
         }
         for queue in [&self.data, &self.releases] {
-            // A connection that is closing has lost a reply, or its client.
-            while output.is_open()
-                && let Some(held) = self.take_due(queue, output)
-            {
+            while let Some(held) = self.take_due(queue, output) {
                 self.held_bytes.update(|bytes| bytes - held.len);
                 (held.send)();
             }
         }
-        output.set_wake_on_each_reply(self.held_bytes.get() > 0);
+        output.set_holding_commands(self.held_bytes.get() > 0);
+    }
+
+    /// Whether any command is held back, and is to be sent when it is due.
+    #[inline]
+    pub fn has_sendable(&self, output: &ClientOutput) -> bool {
+        self.held_bytes.get() > 0 && output.may_send_held_commands()
     }
 
     fn take_due(&self, queue: &RefCell<VecDeque<HeldCommand>>, output: &ClientOutput) -> Option<HeldCommand> {
         let mut order = self.order.borrow_mut();
         let is_answered = |place| output.is_answered(place);
-        queue.borrow_mut().pop_front_if(|held| order.is_due(held.place, held.predecessors, &is_answered))
+        let is_due = |held: &mut HeldCommand| order.is_due(held.place, held.predecessors, &is_answered);
+        // Sending the command before it can have failed at once.
+        self.has_sendable(output).then(|| queue.borrow_mut().pop_front_if(is_due))?
     }
 }

@@ -64,6 +64,10 @@ impl ReplyQueue {
         Position((self.front_position + self.entries.len() as u64).wrapping_sub(1))
     }
 
+    pub fn is_first(&self, position: Position) -> bool {
+        position.0 == self.front_position
+    }
+
     #[inline]
     pub fn is_last(&self, position: Position) -> bool {
         position == self.last_position()

@@ -194,7 +194,10 @@ impl ReplySink for ReplyRun {
     }
 
     fn has_room(&self) -> bool {
-        self.0.output.state.get() == OutputState::Broken || self.0.output.is_keeping_up()
+        let Place { output, position } = &self.0;
+        // The reply that this one waits for may be behind it on its link. The limit on the client's output still applies.
+        let may_block_earlier = output.has_reordered_commands.get() && !output.queue.borrow().is_first(*position);
+        output.state.get() == OutputState::Broken || output.is_keeping_up() || may_block_earlier
     }
 
     fn wake_when_room(&self, waker: &Waker) {
@@ -204,6 +207,7 @@ impl ReplySink for ReplyRun {
     fn on_replies_lost(&self, replies: u32, is_partial: bool, loss: &ReplyLoss) {
         let output = &self.0.output;
         let error = output.error_for_loss(loss);
+        output.has_lost_reply.update(|has_lost| has_lost || error.is_none() || is_partial);
         match error {
             None => output.close_after_flush(),
             // Part of a reply was already sent, so the client could not parse anything after it.

@@ -63,6 +63,10 @@ pub struct ClientOutput {
     /// The session is woken when at most this many replies are pending.
     wake_threshold: Cell<Option<u64>>,
     pub(super) wakes_on_each_reply: Cell<bool>,
+    /// A command has been held back, so a reply can arrive on a link behind that of a later command.
+    pub(super) has_reordered_commands: Cell<bool>,
+    /// A command may or may not have run, and the client is not told which.
+    pub(super) has_lost_reply: Cell<bool>,
     pub(super) state: Cell<OutputState>,
     /// If an upstream reply is lost, the client is disconnected instead of getting an error reply.
     disconnect_on_outage: bool,
@@ -118,6 +122,8 @@ impl ClientOutput {
             pending_replies: Cell::new(0),
             wake_threshold: Cell::new(None),
             wakes_on_each_reply: Cell::new(false),
+            has_reordered_commands: Cell::new(false),
+            has_lost_reply: Cell::new(false),
             state: Cell::new(OutputState::Open),
             disconnect_on_outage,
             has_logged_in: Cell::new(false),
@@ -207,12 +213,15 @@ impl ClientOutput {
         self.wake_threshold.set(Some(pending_replies));
     }
 
-    pub fn set_wake_on_each_reply(&self, wakes: bool) {
-        self.wakes_on_each_reply.set(wakes);
+    /// While the session holds commands back, each reply wakes it.
+    pub fn set_holding_commands(&self, is_holding: bool) {
+        self.wakes_on_each_reply.set(is_holding);
+        self.has_reordered_commands.update(|has_reordered| has_reordered || is_holding);
     }
 
-    pub fn is_open(&self) -> bool {
-        self.state.get() == OutputState::Open
+    /// Whether commands that have entered the queue may still be sent. As on Redis, they run although their client has left.
+    pub fn may_send_held_commands(&self) -> bool {
+        self.state.get() == OutputState::Open || (!self.has_lost_reply.get() && self.peer_has_closed())
     }
 
     /// Whether the connection must be closed: the client is disconnected, or a pending reply will never arrive.
