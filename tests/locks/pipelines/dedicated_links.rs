@@ -83,6 +83,23 @@ fn untracked_attempts_and_releases_take_one_round_trip() {
 }
 
 #[test]
+fn locks_and_the_data_among_them_take_one_round_trip_until_a_key_is_tracked() {
+    let mut setup = Setup::start("OPTIN");
+    let write = command(&["SET", "cached", "new"]);
+    let mixed: Vec<_> = (0..LOCKS / 2).flat_map(|name| [set_nx(name), write.clone()]).collect();
+    setup.relay.set(Direction::FromTarget, Flow::Buffer);
+    setup.client.send(&mixed.concat());
+    setup.await_lock_count(LOCKS / 2);
+    setup.relay.heal();
+    assert_eq!(setup.replies(LOCKS), vec![ok(); LOCKS]);
+
+    // A write on another link could be answered while the client still has the old value.
+    setup.run(&[command(&["CLIENT", "CACHING", "YES"]), command(&["GET", "cached"]), set_nx("last"), write]);
+    let clients = setup.server.side_wire().run("CLIENT LIST").text();
+    assert!(clients.lines().any(|line| line.contains(" flags=t ") && line.contains(" cmd=set ")), "{clients}");
+}
+
+#[test]
 fn attempts_on_one_key_take_one_round_trip_and_the_first_wins() {
     let mut setup = Setup::start("OPTIN");
     let attempt = |task: usize| command(&["SET", "lock:one", &format!("{TOKEN}{task}"), "NX", "PX", "600000"]);

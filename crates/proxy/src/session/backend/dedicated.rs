@@ -78,6 +78,8 @@ pub struct DedicatedBackend {
     shared_links: Option<Box<SharedLinks>>,
     /// How many replies were pending when the last command had been diverted.
     pub diverted_count: u64,
+    /// How many more commands on data follow the latest lock call to the shared link.
+    pub data_diversions_left: u32,
 }
 
 #[derive(PartialEq, Eq)]
@@ -112,6 +114,7 @@ impl DedicatedBackend {
             watched_keys: Vec::new(),
             shared_links: None,
             diverted_count: 0,
+            data_diversions_left: 0,
             acl_recheck: auth.account().map(|account| Box::new(AclRecheckState::new(account.user_list_version))),
         }
     }
@@ -474,6 +477,7 @@ impl DedicatedBackend {
         }
         self.link.queue_command(command);
         self.is_client_caching_pending = is_client_caching(&argv);
+        self.state.modes.may_affect_data |= self.is_client_caching_pending;
         match effect {
             ConnectionEffect::Multi if self.queued_writes().is_none() => {
                 self.queued_writes = Some(QueuedWrites::default())

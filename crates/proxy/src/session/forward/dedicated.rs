@@ -1,5 +1,6 @@
 //! Forwards complete commands, and the received part of a big one, on a dedicated link. Commands on locks that do not need the link are
-//! *diverted* to a shared one, where they are pipelined as those of any session. Only one of the two links has pending replies at a time.
+//! *diverted* to a shared one, where they are pipelined as those of any session. Only one of the two links has pending replies at a time, so
+//! the commands on data among them are diverted too, if the link has no state that concerns them.
 
 use std::task::Context;
 
@@ -11,7 +12,9 @@ use crate::clients::ExecutionPath;
 use crate::session::auth::may_stream_reserved_key;
 use crate::session::backend::{DedicatedBackend, ForwardOutcome, is_conditional_exec, plan_dedicated_command};
 use crate::session::commands::reveals_server_addresses;
-use crate::session::locks::{LockClient, ObservedPipeline, Sender, StreamedKeyScanner, is_exec_with_lock_writes};
+use crate::session::locks::{
+    LockClient, ObservedPipeline, Route, Sender, StreamedKeyScanner, is_exec_with_lock_writes,
+};
 use crate::wire::{BUFFERED_REQUEST_MAX_BYTES, split_args};
 use lockgate_acl::AuthorizedFrame;
 use lockgate_core::domain::LockKey;
@@ -20,6 +23,15 @@ use lockgate_resp::commands::{Handling, LocalCommand};
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
 use lockgate_upstream::client_scripts::ScriptCommand;
 use lockgate_upstream::link::BACKLOG_MAX_BYTES;
+
+/// After this many commands on data without a lock call, a session returns to its dedicated link.
+const DATA_DIVERSIONS_MAX: u32 = 256;
+
+#[derive(Clone, Copy)]
+enum Diversion {
+    Lock,
+    Data,
+}
 
 /// Forwards one chunk of a client's input on its dedicated link.
 pub struct DedicatedForwarder<'a> {
@@ -38,7 +50,8 @@ impl DedicatedForwarder<'_> {
     /// Forwards the commands in `bytes`. Returns the number of bytes consumed, and why forwarding stopped.
     pub fn run(mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, ForwardResult) {
         // The link is not read while diverted commands are pending. None follows the first reply, or the link's pushes could wait for ever.
-        if self.has_diverted_commands() && self.context.client.output.pending_replies() < self.backend.diverted_count {
+        let has_first_reply = self.context.client.output.pending_replies() < self.backend.diverted_count;
+        if self.has_diverted_commands() && has_first_reply && !self.is_link_unused() {
             return (0, self.wait_for_diverted_commands());
         }
         // If the client's permissions need another upstream identity, switch it as soon as the link can take an `AUTH`.
@@ -59,6 +72,11 @@ impl DedicatedForwarder<'_> {
             None => self.backend.link.poll_flush(cx),
         }
         (bytes.len() - rest.len(), flow)
+    }
+
+    /// Whether the link gets no pushes, and has no effect on the client's commands.
+    fn is_link_unused(&self) -> bool {
+        self.backend.modes().is_tracking_nothing() && !self.context.client.info().needs_dedicated_link()
     }
 
     fn has_diverted_commands(&self) -> bool {
@@ -89,8 +107,12 @@ impl DedicatedForwarder<'_> {
                 };
             };
             let (command, after) = rest.split_at(frame.len);
-            if self.observed.is_none() && self.may_divert(command, &frame) {
+            if let Some(diversion) = self.find_diversion(command, &frame) {
                 self.divert(cx, &frame, rest)?;
+                self.backend.data_diversions_left = match diversion {
+                    Diversion::Lock => DATA_DIVERSIONS_MAX,
+                    Diversion::Data => self.backend.data_diversions_left - 1,
+                };
             } else if self.has_diverted_commands() {
                 return self.wait_for_diverted_commands();
             } else if self.observed.as_ref().is_some_and(|pipeline| !self.may_follow(pipeline, command, &frame)) {
@@ -103,14 +125,14 @@ impl DedicatedForwarder<'_> {
         Err(ForwardStop::Wait)
     }
 
-    /// Whether `command` is a lock call or a write to a library's lock, and has the same effect on a shared link.
-    fn may_divert(&self, command: &[u8], frame: &RequestFrame) -> bool {
+    /// `None` unless `command` is on a lock or among such commands, and has the same effect on a shared link.
+    fn find_diversion(&self, command: &[u8], frame: &RequestFrame) -> Option<Diversion> {
         let ForwardContext { client, auth, table, lock_filter, are_writes_paused, .. } = self.context;
         let is_whole = self.backend.streamed_command.is_none() && !self.big_request_acl.is_pending();
-        if !(is_whole && is_canonical_frame(frame) && self.backend.may_divert_lock_call()) {
-            return false;
+        if !(self.observed.is_none() && is_whole && is_canonical_frame(frame) && self.backend.may_divert_lock_call()) {
+            return None;
         }
-        let Some(entry) = table.find(&command[frame.name_range.clone()]) else { return false };
+        let entry = table.find(&command[frame.name_range.clone()])?;
         let is_on_lock = match lock_filter.find_set_nx(table, command, frame) {
             Some(found) => !found.is_shadow_mode,
             None if matches!(entry.handling, Handling::Shared | Handling::Script) => {
@@ -118,9 +140,18 @@ impl DedicatedForwarder<'_> {
             }
             None => entry.handling == Handling::Local(LocalCommand::Lock),
         };
-        is_on_lock
-            && !(are_writes_paused || client.is_redirected() || lock_filter.is_quorum() || auth.needs_auth_check())
-            && client.output.is_keeping_up()
+        let is_among_locks = || {
+            self.backend.data_diversions_left > 0
+                && self.backend.may_divert_write()
+                && self.is_link_unused()
+                && matches!(
+                    lock_filter.route(Some(entry), command, frame),
+                    Route::Other(Handling::Shared | Handling::Script)
+                )
+        };
+        let diversion = if is_on_lock { Diversion::Lock } else { is_among_locks().then_some(Diversion::Data)? };
+        let is_serial = are_writes_paused || client.is_redirected() || lock_filter.is_quorum();
+        (!is_serial && !auth.needs_auth_check() && client.output.is_keeping_up()).then_some(diversion)
     }
 
     /// Forwards the command in `frame`, which `rest` begins with, on a shared link.

@@ -30,6 +30,8 @@ pub struct ConnectionModes {
     is_noloop: bool,
     /// Only a command after `CLIENT CACHING` is tracked.
     pub is_optin: bool,
+    /// The upstream may have tracked a key for this link, or the link has a flag that can change what a command does.
+    pub may_affect_data: bool,
     /// `WAIT` cannot be made to cover the client's writes on other links, so they all have to use this one.
     pub is_noop_write_refused: bool,
     /// The client that receives this connection's invalidations (`CLIENT TRACKING … REDIRECT`), by its Lockgate client ID.
@@ -60,6 +62,12 @@ impl ConnectionModes {
     /// Whether `CLIENT TRACKING … NOLOOP` is on and invalidations go to this client, `client_id`, as pushes.
     pub fn suppresses_own_invalidations(&self, client_id: u64) -> bool {
         self.is_tracking && self.is_noloop && self.redirect.is_none_or(|to| to == client_id && !self.is_subscribed())
+    }
+
+    /// Whether tracking is the only mode, and no key has been tracked yet. rueidis leaves its connections like that until it caches a reply.
+    pub fn is_tracking_nothing(&self) -> bool {
+        let has_other_mode = self.is_watching_keys || self.is_subscribed() || self.is_noloop || self.redirect.is_some();
+        self.is_tracking && !(self.may_affect_data || has_other_mode)
     }
 
     pub fn is_noloop(&self) -> bool {
@@ -120,6 +128,8 @@ impl ConnectionModes {
     }
 
     pub fn apply(&mut self, change: &StateChange) {
+        use StateChange::{Flag, StickyFlag, Tracking, Unknown};
+        self.may_affect_data |= matches!(change, Tracking { is_optin: false, .. } | Flag | StickyFlag | Unknown);
         match *change {
             StateChange::Watch => self.is_watching_keys = true,
             StateChange::Unwatch => self.is_watching_keys = false,
@@ -143,6 +153,7 @@ impl ConnectionModes {
                 let ConnectionModes {
                     is_muted,
                     is_raw_stream,
+                    may_affect_data,
                     is_pinned_to_client,
                     has_unresettable_state,
                     required_cleanup,
@@ -151,6 +162,7 @@ impl ConnectionModes {
                 *self = ConnectionModes {
                     is_muted,
                     is_raw_stream,
+                    may_affect_data,
                     is_pinned_to_client,
                     has_unresettable_state,
                     required_cleanup,
