@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use lockgate_core::recovery::{LeaseCopy, PermitSource};
 use lockgate_node::peers::{RpcOrigin, query};
 use lockgate_upstream::router::Router;
@@ -27,6 +27,9 @@ const CATCH_UP_BYTES_MAX: usize = 2 << 20;
 const COPY_OVERHEAD_BYTES: usize = 100;
 /// Beyond this number of messages with ends that await their answers, the next batch waits. A node has a limit on its open requests.
 const UNANSWERED_ENDS_MAX: usize = 64;
+/// A batch waits this long for the answers to the one before. With a near upstream, the leases that arrive meanwhile then share one message.
+const BATCH_GAP: Duration = Duration::from_millis(1);
+const UNANSWERED_BATCHES_MAX: usize = 4;
 
 struct Copier<'a> {
     recovery: &'a RecoveryContext,
@@ -142,28 +145,45 @@ impl Copier<'_> {
         response == Some(true)
     }
 
-    /// No client waits for the end of a hold, so the next batch does not wait for the answers to a message that has only those.
+    /// Batches finish in their order, because a lease that waits for one may have been taken by the one before.
     async fn send_batches(&self, ends: mpsc::Sender<Vec<LeaseCopy>>) {
-        let leases = &self.recovery.leases;
+        let progress = self.recovery.leases.copies();
+        let mut under_way = FuturesOrdered::new();
         loop {
-            let _ = tokio::time::timeout(INTERVAL, leases.copies().batch_requested.notified()).await;
-            let number = leases.copies().begin_batch();
-            let mut copies = Vec::new();
-            let now = leases.now();
-            match self.recipients.borrow().count() {
-                0 => leases.ledgers().iter().for_each(|ledger| ledger.lock().discard_queued_copies()),
-                _ => leases.ledgers().iter().for_each(|ledger| ledger.lock().take_queued_copies(now, &mut copies)),
-            }
-            for copies in into_messages(copies, MESSAGE_BYTES_MAX) {
-                if copies.iter().all(|copy| copy.value.is_empty()) {
-                    ends.send(copies).await.expect("the receiver lives as long as this future");
-                } else if !self.send(copies).await {
-                    // The next refresh shows that the fault was not the master's.
-                    self.gate.update(|state| state.require_refresh(self.gate.now()));
+            let count = under_way.len();
+            let next_is_due = async {
+                if count > 0 {
+                    tokio::time::sleep(BATCH_GAP).await;
                 }
+                let _ = tokio::time::timeout(INTERVAL, progress.batch_requested.notified()).await;
+            };
+            tokio::select! {
+                biased;
+                Some(number) = under_way.next() => progress.finish_batch(number),
+                () = next_is_due, if count < UNANSWERED_BATCHES_MAX => under_way.push_back(self.send_batch(&ends)),
             }
-            leases.copies().finish_batch(number);
         }
+    }
+
+    /// Returns the batch's number. No client waits for the end of a hold, so a message that has only those is not awaited.
+    async fn send_batch(&self, ends: &mpsc::Sender<Vec<LeaseCopy>>) -> u64 {
+        let leases = &self.recovery.leases;
+        let number = leases.copies().begin_batch();
+        let mut copies = Vec::new();
+        let now = leases.now();
+        match self.recipients.borrow().count() {
+            0 => leases.ledgers().iter().for_each(|ledger| ledger.lock().discard_queued_copies()),
+            _ => leases.ledgers().iter().for_each(|ledger| ledger.lock().take_queued_copies(now, &mut copies)),
+        }
+        for copies in into_messages(copies, MESSAGE_BYTES_MAX) {
+            if copies.iter().all(|copy| copy.value.is_empty()) {
+                ends.send(copies).await.expect("the receiver lives as long as this future");
+            } else if !self.send(copies).await {
+                // The next refresh shows that the fault was not the master's.
+                self.gate.update(|state| state.require_refresh(self.gate.now()));
+            }
+        }
+        number
     }
 
     /// Returns whether no peer has become silent.

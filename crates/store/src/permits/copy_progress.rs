@@ -1,4 +1,4 @@
-//! Lets the workers wait for the task that copies long leases to the peers. It sends them in numbered batches, one at a time.
+//! Lets the workers wait for the task that copies long leases to the peers. It sends them in numbered batches.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
