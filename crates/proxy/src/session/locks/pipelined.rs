@@ -1,6 +1,6 @@
 //! Pipelined lock commands. A command is sent in a [batch](super::batch), in its position on the
-//! session's current link. Its reply gets a slot in the client's output. The pipeline keeps flowing, and effects happen in the same
-//! order as on a direct connection.
+//! session's current link. Its reply gets a slot in the client's output. The pipeline keeps flowing, and on one server effects happen in
+//! the same order as on a direct connection.
 //!
 //! The [admission](crate::session::backend::Admission) stalls the pipeline where that order cannot be kept.
 //!
